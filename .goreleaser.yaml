@@ -25,6 +25,8 @@ archives:
       - README.md
       - CHANGELOG.md
       - deploy/systemd/*
+      - deploy/prometheus/outbox-cdc.rules.yml
+      - deploy/grafana/outbox-cdc.json
       - src: bin/completions/*
         dst: completions
         strip_parent: true
@@ -64,6 +66,12 @@ nfpms:
       - src: deploy/systemd/outbox-cdc.service
         dst: /usr/lib/systemd/system/outbox-cdc.service
         file_info: &readable { mode: 0644 }
+      - src: deploy/prometheus/outbox-cdc.rules.yml
+        dst: /usr/share/outbox-cdc/prometheus/outbox-cdc.rules.yml
+        file_info: *readable
+      - src: deploy/grafana/outbox-cdc.json
+        dst: /usr/share/outbox-cdc/grafana/outbox-cdc.json
+        file_info: *readable
       - src: bin/completions/outbox-cdc.bash
         dst: /usr/share/bash-completion/completions/outbox-cdc
         file_info: *readable

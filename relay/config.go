@@ -157,10 +157,9 @@ type Config struct {
 	// [slog.Default].
 	Logger *slog.Logger
 
-	// Registerer has the outbox_cdc_* metrics, with the label slot, until [Run] returns. If Slot is
-	// not set, they appear once the definition has been loaded. Relays that share both a registry and
-	// the name of their slot need another label, which [prometheus.WrapRegistererWith] adds. By
-	// default, no metrics are registered.
+	// Registerer has the outbox_cdc_* metrics until [Run] returns. Their label outbox is the name of the
+	// slot. Relays that share both a registry and that name need different values of the label namespace,
+	// which [prometheus.WrapRegistererWith] adds. By default, no metrics are registered.
 	Registerer prometheus.Registerer
 
 	// TracerProvider records a span for each published event. By default, none is recorded.

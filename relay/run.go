@@ -3,10 +3,7 @@ package relay
 import (
 	"context"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/status/web"
@@ -36,63 +33,31 @@ func Run(ctx context.Context, cfg Config) error {
 		}
 
 		if cfg.Handler != nil || cfg.Registerer != nil {
-			e := &exposure{cfg: cfg}
-			opts.Expose = e.begin
-			opts.OnLoad = func(outbox definition.Outbox) error { return e.register(outbox.Slot) }
+			opts.Expose = cfg.expose
 		}
 
 		return a.Start(ctx, opts)
 	})
 }
 
-// exposure connects the monitor of a running relay to Config.Handler and Config.Registerer.
-type exposure struct {
-	cfg       Config
-	collector prometheus.Collector
-
-	// registerer is nil until the collector is registered.
-	registerer prometheus.Registerer
-}
-
-// begin attaches the handler, and registers the metrics if Config.Slot is set. Otherwise the name of
-// the slot is known only once the definition has been loaded, when Run calls register.
-func (e *exposure) begin(monitor *status.Monitor) (withdraw func(), err error) {
-	detach, err := e.cfg.Handler.attach(monitor)
-	if err != nil {
-		return nil, err
+// expose connects the monitor of a running relay to Config.Handler and Config.Registerer.
+func (c Config) expose(monitor *status.Monitor) (withdraw func(), err error) {
+	detach, err := c.Handler.attach(monitor)
+	if err != nil || c.Registerer == nil {
+		return detach, err
 	}
 
-	e.collector = web.Collector(monitor.Document)
+	collector := web.NewCollector(monitor.OutboxName(), monitor.Document)
 
-	if err := e.register(e.cfg.Slot); err != nil {
+	if err := c.Registerer.Register(collector); err != nil {
 		detach()
 
-		return nil, err
+		return nil, fault.NewUsage("Config.Registerer: "+err.Error(),
+			"give each relay in this process a label of its own with prometheus.WrapRegistererWith")
 	}
 
 	return func() {
-		if e.registerer != nil {
-			e.registerer.Unregister(e.collector)
-		}
-
+		c.Registerer.Unregister(collector)
 		detach()
 	}, nil
-}
-
-// register registers the metrics as soon as the name of the slot, which is their label, is known.
-func (e *exposure) register(slot string) error {
-	if slot == "" || e.registerer != nil {
-		return nil
-	}
-
-	// Wrapping a nil Registerer yields one that does nothing.
-	registerer := prometheus.WrapRegistererWith(prometheus.Labels{"slot": slot}, e.cfg.Registerer)
-
-	if err := registerer.Register(e.collector); err != nil {
-		return fault.NewUsage("Config.Registerer: "+err.Error(),
-			"give each relay in this process a label of its own with prometheus.WrapRegistererWith")
-	}
-	e.registerer = registerer
-
-	return nil
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -191,8 +190,12 @@ func waitMetric(t *testing.T, registry prometheus.Gatherer, name, slot string) {
 		must(t, err)
 
 		for _, family := range families {
-			if family.GetName() == name && strings.Contains(family.String(), `"`+slot+`"`) {
-				return nil
+			for _, series := range family.GetMetric() {
+				for _, label := range series.GetLabel() {
+					if family.GetName() == name && label.GetName() == "outbox" && label.GetValue() == slot {
+						return nil
+					}
+				}
 			}
 		}
 

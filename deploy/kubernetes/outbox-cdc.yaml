@@ -9,9 +9,8 @@
 # Run `outbox-cdc setup` once beforehand, with a role that may create schemas and slots; the
 # forwarder itself needs fewer privileges (`outbox-cdc setup --dry-run` prints its grants).
 #
-# The label `outbox` identifies this outbox in selectors and in the alerting rules. Prometheus must
-# copy it to the target, with a labelmap of the pod's labels or with pod-monitor.yaml.
-# For another outbox, change that label, --slot and the names of the objects.
+# For another outbox, change the label app.kubernetes.io/instance, --slot and the names of the objects.
+# Do not give the pods a label named `outbox`: as a target label, it would displace that of the metrics.
 #
 # Exit codes 2 and 3 require operator action. Kubernetes restarts the pod regardless
 # (CrashLoopBackOff), which is harmless.
@@ -21,13 +20,13 @@ metadata:
   name: outbox-cdc
   labels:
     app.kubernetes.io/name: outbox-cdc
-    outbox: orders
+    app.kubernetes.io/instance: orders
 spec:
   replicas: 2
   selector:
     matchLabels:
       app.kubernetes.io/name: outbox-cdc
-      outbox: orders
+      app.kubernetes.io/instance: orders
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -39,7 +38,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: outbox-cdc
-        outbox: orders
+        app.kubernetes.io/instance: orders
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9477"
@@ -56,7 +55,7 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: outbox-cdc
-                    outbox: orders
+                    app.kubernetes.io/instance: orders
       automountServiceAccountToken: false
       # This must exceed --shutdown-timeout (default 10s).
       terminationGracePeriodSeconds: 20
@@ -139,7 +138,7 @@ metadata:
   name: outbox-cdc
   labels:
     app.kubernetes.io/name: outbox-cdc
-    outbox: orders
+    app.kubernetes.io/instance: orders
 spec:
   maxUnavailable: 1
   # Neither pod is ready while PostgreSQL or NATS is unreachable, which must not block a node drain.
@@ -147,4 +146,4 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: outbox-cdc
-      outbox: orders
+      app.kubernetes.io/instance: orders

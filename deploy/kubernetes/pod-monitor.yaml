@@ -11,7 +11,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: outbox-cdc
-  # The alerting rules and the dashboard tell outboxes apart by this label.
-  podTargetLabels: [outbox]
+  # Each Deployment is a job of its own, so two outboxes may have the same slot name.
+  jobLabel: app.kubernetes.io/instance
+  # OutboxCDCDown recognizes pods that have never responded by this label.
+  podTargetLabels: [app.kubernetes.io/name]
   podMetricsEndpoints:
     - port: http

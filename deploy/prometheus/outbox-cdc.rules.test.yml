@@ -14,17 +14,15 @@ tests:
       - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="a", state="standby"}', values: 0x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="b", state="streaming"}', values: 0x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="b", state="standby"}', values: 1x30}
-      - {series: 'outbox_cdc_verdict{job="pods", outbox="orders", instance="a", verdict="delivering"}', values: 1x30}
-      - {series: 'outbox_cdc_verdict{job="pods", outbox="orders", instance="b", verdict="standby"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="pods", outbox="orders", instance="a", level="ok", verdict="delivering"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="pods", outbox="orders", instance="b", level="neutral", verdict="standby"}', values: 1x30}
       # billing is running, but not delivering.
-      - {series: 'outbox_cdc_verdict{job="pods", outbox="billing", instance="c", verdict="nats-unreachable"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="pods", outbox="billing", instance="c", level="critical", verdict="nats-unreachable"}', values: 1x30}
       - {series: 'outbox_cdc_build_info{job="pods", outbox="billing", instance="c"}', values: 1x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="billing", instance="c", state="streaming"}', values: 0x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="billing", instance="c", state="standby"}', values: 0x30}
       # The pods of shipping were deleted.
       - {series: 'outbox_cdc_build_info{job="pods", outbox="shipping", instance="d"}', values: 1x5 stale}
-      # The pods of returns have never started.
-      - {series: 'up{job="pods", outbox="returns", instance="e"}', values: 0x30}
     promql_expr_test:
       - expr: group by (alertname, outbox) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -32,15 +30,81 @@ tests:
           - {labels: '{alertname="OutboxCDCNotDelivering", outbox="billing"}', value: 1}
           - {labels: '{alertname="OutboxCDCNoStandby", outbox="billing"}', value: 1}
           - {labels: '{alertname="OutboxCDCDown", outbox="shipping"}', value: 1}
-          - {labels: '{alertname="OutboxCDCDown", outbox="returns"}', value: 1}
 
-  - name: a stall fires although its verdict changes, and a job is enough to identify an outbox
+  - name: of several outboxes in one process, only those that have stopped alert
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x30}
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="catching-up"}', values: 1x2 stale}
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="stalled"}', values: _x3 1 stale}
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="nats-unreachable"}', values: _x4 1x10}
+      - {series: 'outbox_cdc_state{job="shop", instance="a", outbox="orders", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="shop", instance="a", outbox="orders", level="ok", verdict="delivering"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="shop", instance="a", outbox="payments", state="streaming"}', values: 0x10}
+      - {series: 'outbox_cdc_verdict{job="shop", instance="a", outbox="payments", level="critical", verdict="stream-missing"}', values: 1x10}
+      # The leader of orders must not count as one of refunds.
+      - {series: 'outbox_cdc_state{job="shop", instance="a", outbox="refunds", state="streaming"}', values: 0x10}
+      - {series: 'outbox_cdc_verdict{job="shop", instance="a", outbox="refunds", level="critical", verdict="incident"}', values: 1x10}
+      # Run has returned for returns.
+      - {series: 'outbox_cdc_build_info{job="shop", instance="a", outbox="orders"}', values: 1x10}
+      - {series: 'outbox_cdc_build_info{job="shop", instance="a", outbox="returns"}', values: 1x2 stale}
+    promql_expr_test:
+      - expr: group by (alertname, outbox) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="OutboxCDCNotDelivering", outbox="payments"}', value: 1}
+          - {labels: '{alertname="OutboxCDCNotDelivering", outbox="refunds"}', value: 1}
+          - {labels: '{alertname="OutboxCDCDown", outbox="returns"}', value: 1}
+
+  - name: the level decides for a verdict that the rules do not name
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_state{job="shop", instance="a", outbox="orders", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="shop", instance="a", outbox="orders", level="warning", verdict="other"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="shop", instance="a", outbox="payments", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="shop", instance="a", outbox="payments", level="critical", verdict="other"}', values: 1x10}
+    promql_expr_test:
+      - expr: group by (outbox) (ALERTS{alertname="OutboxCDCNotDelivering"})
+        eval_time: 4m
+        exp_samples: [{labels: '{outbox="payments"}', value: 1}]
+
+  - name: with pod-monitor.yaml, a Deployment that is down alerts once, although all have the same slot name
+    interval: 1m
+    input_series:
+      - {series: 'up{job="orders", namespace="shop", app_kubernetes_io_name="outbox-cdc", pod="a"}', values: 1x10}
+      - {series: 'up{job="orders", namespace="shop", app_kubernetes_io_name="outbox-cdc", pod="b"}', values: 0x10}
+      - {series: 'outbox_cdc_build_info{job="orders", namespace="shop", app_kubernetes_io_name="outbox-cdc", pod="a", outbox="outbox"}', values: 1x10}
+      # The pod of billing has crashed, and that of returns has never started.
+      - {series: 'up{job="billing", namespace="shop", app_kubernetes_io_name="outbox-cdc", pod="c"}', values: 1x2 0x8}
+      - {series: 'outbox_cdc_build_info{job="billing", namespace="shop", app_kubernetes_io_name="outbox-cdc", pod="c", outbox="outbox"}', values: 1x2 stale}
+      - {series: 'up{job="returns", namespace="shop", app_kubernetes_io_name="outbox-cdc", pod="d"}', values: 0x10}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxCDCDown", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{job="billing"}', value: 1}
+          - {labels: '{job="returns"}', value: 1}
+
+  - name: with the annotations of outbox-cdc.yaml, pods that have never started alert, and other programs do not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", namespace="shop", app_kubernetes_io_name="outbox-cdc", app_kubernetes_io_instance="orders"}', values: 1x10}
+      - {series: 'outbox_cdc_build_info{job="pods", namespace="shop", app_kubernetes_io_name="outbox-cdc", app_kubernetes_io_instance="orders", outbox="outbox"}', values: 1x10}
+      - {series: 'up{job="pods", namespace="shop", app_kubernetes_io_name="outbox-cdc", app_kubernetes_io_instance="returns"}', values: 0x10}
+      - {series: 'up{job="pods", namespace="shop", app_kubernetes_io_name="web", app_kubernetes_io_instance="web"}', values: 0x10}
+    alert_rule_test:
+      - alertname: OutboxCDCDown
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: pods, namespace: shop, app_kubernetes_io_instance: returns, severity: critical}
+            exp_annotations:
+              summary: No forwarder of pods/returns is running
+              description: The systemd unit does not restart after exit code 2 or 3. Check the last lines of the log.
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#no-forwarder-is-running
+
+  - name: a stall fires although its verdict changes
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_state{job="orders", outbox="outbox", instance="a", state="streaming"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="warning", verdict="catching-up"}', values: 1x2 stale}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="critical", verdict="stalled"}', values: _x3 1 stale}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="critical", verdict="nats-unreachable"}', values: _x4 1x10}
     alert_rule_test:
       - alertname: OutboxCDCNotDelivering
         eval_time: 2m
@@ -48,17 +112,17 @@ tests:
       - alertname: OutboxCDCNotDelivering
         eval_time: 4m
         exp_alerts:
-          - exp_labels: {job: orders, severity: critical}
+          - exp_labels: {job: orders, outbox: outbox, severity: critical}
             exp_annotations:
-              summary: Events of orders are not being delivered
+              summary: Events of orders/outbox are not being delivered
               description: "For the cause and the next step, run: outbox-cdc status"
               runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-outbox-needs-attention
 
   - name: missing events alert although the leader is streaming
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="missing"}', values: 1x10}
-      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="critical", verdict="missing"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", outbox="outbox", instance="a", state="streaming"}', values: 1x10}
     promql_expr_test:
       - expr: count(ALERTS{alertname="OutboxCDCNotDelivering", alertstate="firing"})
         eval_time: 4m
@@ -67,8 +131,8 @@ tests:
   - name: an incident does not hide that there is no leader
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="incident"}', values: 1x10}
-      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x4 0x6}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="critical", verdict="incident"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", outbox="outbox", instance="a", state="streaming"}', values: 1x4 0x6}
     promql_expr_test:
       - expr: count(ALERTS{alertname="OutboxCDCNotDelivering"})
         eval_time: 4m
@@ -80,10 +144,10 @@ tests:
   - name: a standby's verdict does not hide the leader's
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="unknown"}', values: 1x10}
-      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x10}
-      - {series: 'outbox_cdc_verdict{job="orders", instance="b", verdict="dead-letters"}', values: 1x10}
-      - {series: 'outbox_cdc_state{job="orders", instance="b", state="streaming"}', values: 0x10}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="warning", verdict="unknown"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", outbox="outbox", instance="a", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="b", level="warning", verdict="dead-letters"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", outbox="outbox", instance="b", state="streaming"}', values: 0x10}
     promql_expr_test:
       - expr: count(ALERTS{alertname="OutboxCDCNotDelivering", alertstate="firing"})
         eval_time: 2m
@@ -92,8 +156,8 @@ tests:
   - name: a leader that waits for a standby server is not delivering
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="waiting-for-standby"}', values: 1x10}
-      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="orders", outbox="outbox", instance="a", level="critical", verdict="waiting-for-standby"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", outbox="outbox", instance="a", state="streaming"}', values: 1x10}
     promql_expr_test:
       - expr: count(ALERTS{alertname="OutboxCDCNotDelivering", alertstate="firing"})
         eval_time: 2m
@@ -102,8 +166,8 @@ tests:
   - name: held events alert once until they are released
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_held_events{job="orders", instance="a"}', values: 7x10 0x5}
-      - {series: 'outbox_cdc_held_events{job="orders", instance="b"}', values: 7x10 0x5}
+      - {series: 'outbox_cdc_held_events{job="orders", outbox="outbox", instance="a"}', values: 7x10 0x5}
+      - {series: 'outbox_cdc_held_events{job="orders", outbox="outbox", instance="b"}', values: 7x10 0x5}
     alert_rule_test:
       - alertname: OutboxCDCHeldEvents
         eval_time: 4m
@@ -111,9 +175,9 @@ tests:
       - alertname: OutboxCDCHeldEvents
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: orders, severity: critical}
+          - exp_labels: {job: orders, outbox: outbox, severity: critical}
             exp_annotations:
-              summary: 7 events of orders are held behind dead letters
+              summary: 7 events of orders/outbox are held behind dead letters
               description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
               runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#an-event-could-not-be-published
       - alertname: OutboxCDCHeldEvents
@@ -134,7 +198,7 @@ tests:
         exp_alerts: &lost
           - exp_labels: {job: pods, outbox: orders, kind: lost, severity: critical}
             exp_annotations:
-              summary: orders has lost events
+              summary: pods/orders has lost events
               description: "To list them, run: outbox-cdc status"
               runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#events-are-lost-or-orphaned
       - alertname: OutboxCDCIncident
@@ -198,14 +262,14 @@ tests:
     interval: 1m
     input_series:
       # PostgreSQL is unreachable from minute 11 to 40. Pod b then finds that all is well.
-      - {series: 'outbox_cdc_dead_letters{job="orders", instance="a"}', values: 1x10 stale}
-      - {series: 'outbox_cdc_incident_events{job="orders", instance="a", kind="lost"}', values: 3x10 stale}
-      - {series: 'outbox_cdc_slot_retained_bytes{job="orders", instance="a"}', values: 45e9x10 stale}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="orders", instance="a"}', values: 5e9x10 stale}
-      - {series: 'outbox_cdc_dead_letters{job="orders", instance="b"}', values: _x41 0x5}
-      - {series: 'outbox_cdc_incident_events{job="orders", instance="b", kind="lost"}', values: _x41 0x5}
-      - {series: 'outbox_cdc_slot_retained_bytes{job="orders", instance="b"}', values: _x41 1e6x5}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="orders", instance="b"}', values: _x41 50e9x5}
+      - {series: 'outbox_cdc_dead_letters{job="orders", outbox="outbox", instance="a"}', values: 1x10 stale}
+      - {series: 'outbox_cdc_incident_events{job="orders", outbox="outbox", instance="a", kind="lost"}', values: 3x10 stale}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="orders", outbox="outbox", instance="a"}', values: 45e9x10 stale}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="orders", outbox="outbox", instance="a"}', values: 5e9x10 stale}
+      - {series: 'outbox_cdc_dead_letters{job="orders", outbox="outbox", instance="b"}', values: _x41 0x5}
+      - {series: 'outbox_cdc_incident_events{job="orders", outbox="outbox", instance="b", kind="lost"}', values: _x41 0x5}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="orders", outbox="outbox", instance="b"}', values: _x41 1e6x5}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="orders", outbox="outbox", instance="b"}', values: _x41 50e9x5}
     promql_expr_test:
       - expr: &orders group by (alertname) (ALERTS{job="orders", alertstate="firing"})
         eval_time: 40m
@@ -221,19 +285,19 @@ tests:
   - name: a slot is in danger by its share of the limit, whatever that is
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_slot_retained_bytes{job="small-and-healthy"}', values: 1e6x30}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="small-and-healthy"}', values: 255e6x30}
-      - {series: 'outbox_cdc_slot_retained_bytes{job="small-and-full"}', values: 200e6x30}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="small-and-full"}', values: 56e6x30}
-      - {series: 'outbox_cdc_slot_retained_bytes{job="half-full"}', values: 5e9x30}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="half-full"}', values: 5e9x30}
-      - {series: 'outbox_cdc_slot_retained_bytes{job="filling"}', values: 0+200e6x30}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="filling"}', values: 10e9-200e6x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="small-and-healthy", outbox="outbox"}', values: 1e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="small-and-healthy", outbox="outbox"}', values: 255e6x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="small-and-full", outbox="outbox"}', values: 200e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="small-and-full", outbox="outbox"}', values: 56e6x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="half-full", outbox="outbox"}', values: 5e9x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="half-full", outbox="outbox"}', values: 5e9x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="filling", outbox="outbox"}', values: 0+200e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="filling", outbox="outbox"}', values: 10e9-200e6x30}
       # The trend of a few minutes says little about an hour.
-      - {series: 'outbox_cdc_slot_retained_bytes{job="just-started"}', values: _x16 0+8e6x4}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="just-started"}', values: _x16 256e6-8e6x4}
-      - {series: 'outbox_cdc_slot_retained_bytes{job="limit-removed"}', values: 200e6x30}
-      - {series: 'outbox_cdc_slot_safe_bytes{job="limit-removed"}', values: 56e6x10 stale}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="just-started", outbox="outbox"}', values: _x16 0+8e6x4}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="just-started", outbox="outbox"}', values: _x16 256e6-8e6x4}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="limit-removed", outbox="outbox"}', values: 200e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="limit-removed", outbox="outbox"}', values: 56e6x10 stale}
     promql_expr_test:
       - expr: group by (job) (ALERTS{alertname="OutboxCDCSlotLostSoon", alertstate="firing"})
         eval_time: 20m
@@ -244,10 +308,10 @@ tests:
   - name: a rollback alerts for an hour, even if the pod republishes before its first scrape
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_events_restored_total{job="running"}', values: 0x129 50x70}
-      - {series: 'outbox_cdc_events_restored_total{job="replaced"}', values: _x130 50x70}
-      - {series: 'outbox_cdc_events_restored_total{job="long-ago"}', values: 50x200}
-      - {series: 'outbox_cdc_events_restored_total{job="new-and-healthy"}', values: _x130 0x70}
+      - {series: 'outbox_cdc_events_restored_total{job="running", outbox="outbox"}', values: 0x129 50x70}
+      - {series: 'outbox_cdc_events_restored_total{job="replaced", outbox="outbox"}', values: _x130 50x70}
+      - {series: 'outbox_cdc_events_restored_total{job="long-ago", outbox="outbox"}', values: 50x200}
+      - {series: 'outbox_cdc_events_restored_total{job="new-and-healthy", outbox="outbox"}', values: _x130 0x70}
     promql_expr_test:
       - expr: &rollbacks group by (job) (ALERTS{alertname="OutboxCDCStreamRolledBack", alertstate="firing"})
         eval_time: 135m
@@ -261,8 +325,8 @@ tests:
   - name: a retention that keeps failing alerts, and one that recovers does not
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_retention_failing{job="orders"}', values: 1x20}
-      - {series: 'outbox_cdc_retention_failing{job="billing"}', values: 1x5 0x15}
+      - {series: 'outbox_cdc_retention_failing{job="orders", outbox="outbox"}', values: 1x20}
+      - {series: 'outbox_cdc_retention_failing{job="billing", outbox="outbox"}', values: 1x5 0x15}
     promql_expr_test:
       - expr: group by (job) (ALERTS{alertname="OutboxCDCRetentionFailing", alertstate="firing"})
         eval_time: 18m
@@ -272,26 +336,26 @@ tests:
   - name: a flapping connection alerts for its server, and a single outage does not
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_reconnects_total{job="orders", side="nats"}', values: 0+1x20}
-      - {series: 'outbox_cdc_reconnects_total{job="orders", side="postgres"}', values: 0x10 1x10}
+      - {series: 'outbox_cdc_reconnects_total{job="orders", outbox="outbox", side="nats"}', values: 0+1x20}
+      - {series: 'outbox_cdc_reconnects_total{job="orders", outbox="outbox", side="postgres"}', values: 0x10 1x10}
     alert_rule_test:
       - alertname: OutboxCDCReconnecting
         eval_time: 18m
         exp_alerts:
-          - exp_labels: {job: orders, side: nats, severity: warning}
+          - exp_labels: {job: orders, outbox: outbox, side: nats, severity: warning}
             exp_annotations:
-              summary: orders is reconnecting frequently to nats
+              summary: orders/outbox is reconnecting frequently to nats
               runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-server-is-unreachable
 
   - name: slow delivery alerts, and so does a Prometheus that scrapes no build_info
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", le="5"}', values: 0+90x20}
-      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", le="10"}', values: 0+100x20}
-      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", le="+Inf"}', values: 0+100x20}
-      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", le="5"}', values: 0+100x20}
-      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", le="10"}', values: 0+100x20}
-      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", le="+Inf"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", outbox="outbox", le="5"}', values: 0+90x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", outbox="outbox", le="10"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", outbox="outbox", le="+Inf"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", outbox="outbox", le="5"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", outbox="outbox", le="10"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", outbox="outbox", le="+Inf"}', values: 0+100x20}
     promql_expr_test:
       - expr: group by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 15m

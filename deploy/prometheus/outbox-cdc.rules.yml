@@ -1,8 +1,9 @@
 # Alert rules for outbox-cdc. Check them with: promtool check rules outbox-cdc.rules.yml
 #
-# The target labels job, namespace and outbox together identify an outbox; the last two are optional.
-# All forwarders of an outbox must share them. Two outboxes must differ in at least one, or a healthy
-# outbox hides one that has stopped.
+# The labels job, namespace and outbox together identify an outbox. A forwarder exports its slot name as
+# outbox, so do not set a target label of that name. All forwarders of an outbox must share the job and the
+# optional namespace. Outboxes with the same slot name must differ in one of them, or a healthy outbox hides
+# one that has stopped.
 #
 # The thresholds assume that PostgreSQL has about 100 GiB of disk. Only a running forwarder exports
 # slot metrics, so also monitor pg_replication_slots directly.
@@ -13,19 +14,21 @@
 groups:
   - name: outbox-cdc
     rules:
-      # It fires for a stall, an outage, a lost slot and missing events alike: whenever no leader
-      # has a verdict that needs no operator. Incidents and dead letters have rules of their own.
+      # It fires for a stall, an outage, a lost slot and missing events alike: whenever an outbox has no
+      # leader, or the leader's verdict is critical. Two warnings count as well, because events may not arrive.
+      # Incidents have a rule of their own.
       - alert: OutboxCDCNotDelivering
         expr: >-
           group by (job, namespace, outbox) (outbox_cdc_verdict)
-          unless group by (job, namespace, outbox)
-          (outbox_cdc_verdict{verdict=~"delivering|catching-up|restoring|auditing|dead-letters|incident"}
-          and on (job, instance) outbox_cdc_state{state="streaming"} == 1)
+          unless group by (job, namespace, outbox) (
+          (outbox_cdc_verdict{level!="critical", verdict!~"unknown|no-consumer"} or outbox_cdc_verdict{verdict="incident"})
+          and on (job, namespace, instance, outbox) outbox_cdc_state{state="streaming"} == 1
+          )
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "Events of {{ or $labels.outbox $labels.job }} are not being delivered"
+          summary: "Events of {{ $labels.job }}/{{ $labels.outbox }} are not being delivered"
           description: "For the cause and the next step, run: outbox-cdc status"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-outbox-needs-attention
 
@@ -35,21 +38,25 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ or $labels.outbox $labels.job }} has no standby forwarder"
+          summary: "{{ $labels.job }}/{{ $labels.outbox }} has no standby forwarder"
           description: "Start a second forwarder. If one is running, its /readyz reports why it is not ready."
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#no-forwarder-could-take-over
 
-      # An outbox is expected if it has a labeled target, or was scraped within the last day. After
-      # you remove an outbox, silence this alert for that long.
+      # An outbox is expected if it was scraped within the last day. After you remove an outbox, silence this
+      # alert for that long. The second term covers forwarders that have been down for longer, or have never
+      # started. It needs the pod labels of deploy/kubernetes as target labels.
       - alert: OutboxCDCDown
         expr: >-
-          group by (job, namespace, outbox) (up{outbox!=""} or last_over_time(outbox_cdc_build_info[1d]))
-          unless group by (job, namespace, outbox) (outbox_cdc_build_info)
+          (group by (job, namespace, outbox) (last_over_time(outbox_cdc_build_info[1d]))
+          unless group by (job, namespace, outbox) (outbox_cdc_build_info))
+          or
+          (group by (job, namespace, app_kubernetes_io_instance) (up{app_kubernetes_io_name="outbox-cdc"})
+          unless on (job, namespace, app_kubernetes_io_instance) last_over_time(outbox_cdc_build_info[1d]))
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: "No forwarder of {{ or $labels.outbox $labels.job }} is running"
+          summary: "No forwarder of {{ $labels.job }}{{ with or $labels.outbox $labels.app_kubernetes_io_instance }}/{{ . }}{{ end }} is running"
           description: "The systemd unit does not restart after exit code 2 or 3. Check the last lines of the log."
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#no-forwarder-is-running
 
@@ -69,7 +76,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The p99 commit-to-ack latency of {{ or $labels.outbox $labels.job }} is {{ $value | humanizeDuration }}"
+          summary: "The p99 commit-to-ack latency of {{ $labels.job }}/{{ $labels.outbox }} is {{ $value | humanizeDuration }}"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#delivery-is-behind
 
       # The slot has used three quarters of max_slot_wal_keep_size, or one quarter and will have used the
@@ -86,7 +93,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The slot of {{ or $labels.outbox $labels.job }} is about to be lost"
+          summary: "The slot of {{ $labels.job }}/{{ $labels.outbox }} is about to be lost"
           description: "Restore delivery or raise max_slot_wal_keep_size. For the cause, run: outbox-cdc status"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-slot-retains-wal
 
@@ -96,7 +103,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The slot of {{ or $labels.outbox $labels.job }} retains {{ $value | humanize1024 }}B of WAL"
+          summary: "The slot of {{ $labels.job }}/{{ $labels.outbox }} retains {{ $value | humanize1024 }}B of WAL"
           description: "Delivery is lagging, or a long-running transaction is open. Run: outbox-cdc slot show"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-slot-retains-wal
 
@@ -106,7 +113,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ or $labels.outbox $labels.job }} has {{ $labels.kind }} events"
+          summary: "{{ $labels.job }}/{{ $labels.outbox }} has {{ $labels.kind }} events"
           description: "To list them, run: outbox-cdc status"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#events-are-lost-or-orphaned
 
@@ -121,7 +128,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The stream of {{ or $labels.outbox $labels.job }} lost acknowledged messages, which have been republished"
+          summary: "The stream of {{ $labels.job }}/{{ $labels.outbox }} lost acknowledged messages, which have been republished"
           description: "Find out why nats-server lost them. Run: outbox-cdc verify"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-stream-has-lost-its-newest-messages
 
@@ -131,7 +138,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} could not be delivered"
+          summary: "{{ $value }} events of {{ $labels.job }}/{{ $labels.outbox }} could not be delivered"
           description: "They hold back the later events of their aggregates. Run: outbox-cdc dead-letter list"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#an-event-could-not-be-published
 
@@ -142,7 +149,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} are held behind dead letters"
+          summary: "{{ $value }} events of {{ $labels.job }}/{{ $labels.outbox }} are held behind dead letters"
           description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#an-event-could-not-be-published
 
@@ -152,7 +159,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The retention of {{ or $labels.outbox $labels.job }} is failing, so its table keeps growing"
+          summary: "The retention of {{ $labels.job }}/{{ $labels.outbox }} is failing, so its table keeps growing"
           description: "For the cause, run: outbox-cdc status"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#old-rows-are-not-deleted
 
@@ -184,5 +191,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ or $labels.outbox $labels.job }} is reconnecting frequently to {{ $labels.side }}"
+          summary: "{{ $labels.job }}/{{ $labels.outbox }} is reconnecting frequently to {{ $labels.side }}"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-server-is-unreachable

@@ -35,9 +35,6 @@ type StartOptions struct {
 	// withdraw is called.
 	Expose func(*status.Monitor) (withdraw func(), err error)
 
-	// OnLoad, if not nil, is called when the definition has been loaded. Its error ends Start.
-	OnLoad func(definition.Outbox) error
-
 	// Version and Revision identify the build. LogAttrs are added to the first log record.
 	Version  string
 	Revision string
@@ -158,9 +155,5 @@ func (a *App) setUpAndLoad(ctx context.Context, opts StartOptions) (definition.O
 		a.createFirstSlot(ctx, opts)
 	}
 
-	if opts.OnLoad != nil {
-		err = opts.OnLoad(outbox)
-	}
-
-	return outbox, err
+	return outbox, nil
 }

@@ -60,6 +60,21 @@ func TestSampleConfigurationSuggestsOnlyFlagsOfStart(t *testing.T) {
 	}
 }
 
+func TestPackagesIncludeTheRulesAndTheDashboard(t *testing.T) {
+	t.Parallel()
+
+	_, sources := packagedFiles(t)
+
+	for _, name := range []string{"prometheus/outbox-cdc.rules.yml", "grafana/outbox-cdc.json"} {
+		source, isPackaged := sources["/usr/share/outbox-cdc/"+name]
+		if !isPackaged {
+			t.Fatalf("the packages do not include %s", name)
+		}
+
+		expectContains(t, readFile(t, source), "outbox_cdc_verdict")
+	}
+}
+
 // packagedFiles returns where the deb and rpm packages install the binary, and a map from the
 // installed path of each other file to its source.
 func packagedFiles(t *testing.T) (binDir string, sources map[string]string) {

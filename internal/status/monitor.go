@@ -64,6 +64,11 @@ func NewMonitor(o *Observer, f *forwarder.Forwarder, version, revision string, l
 	}
 }
 
+// OutboxName returns the name of the outbox's slot. It is known from the start, and never changes.
+func (m *Monitor) OutboxName() string {
+	return m.lastSnapshot().Outbox.Slot
+}
+
 // Update replaces the snapshot, logs what is new in it, and returns its diagnosis. Only one goroutine may call it.
 func (m *Monitor) Update(snapshot Snapshot) Document {
 	m.mu.Lock()

@@ -18,8 +18,8 @@ const countReuseFactor = 4
 // little: a gigabyte of WAL may contain a million events, or only writes to other tables.
 //
 // Counting the events makes PostgreSQL decode that WAL a second time. So they are counted only if an
-// operator is watching, or if a forwarder holds the slot but delivery has not advanced since the
-// previous observation (hasMoved is false).
+// operator is watching, or if delivery has not advanced since the previous observation (hasMoved is
+// false) and either a forwarder holds the slot or NATS cannot be read.
 func (o *Observer) fillBacklog(ctx context.Context, s *Snapshot, audience Audience, hasMoved bool) {
 	hasLeader := s.Activity.Leader() != nil
 
@@ -35,7 +35,8 @@ func (o *Observer) fillBacklog(ctx context.Context, s *Snapshot, audience Audien
 	// Counting would decode the same unrelated WAL a second time, and take just as long.
 	isInUnrelatedWAL := s.Sender.State == slot.SenderDecoding && s.messageAge(s.LastEvent) > rateWindow
 	maybeStalled := hasLeader && !hasMoved
-	isCountNeeded := audience == Viewer || maybeStalled
+	isNATSOutage := s.NATSErr != nil && !hasMoved
+	isCountNeeded := audience == Viewer || maybeStalled || isNATSOutage
 
 	// The count finds the table by its name, so after a rename it would pass over the events in the slot.
 	isCountable := s.Publication != nil && !s.Findings.Has(fault.CodeTableMissing) && !s.Findings.Has(fault.CodePublicationTable)

@@ -23,12 +23,12 @@ var deadLetterReasons = []string{
 	"not-utf8", "not-json", "not-a-number", "bytea-invalid",
 }
 
-func metricsHandler(document func() status.Document) http.Handler {
+func metricsHandler(outbox string, document func() status.Document) http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(
 		collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
-		Collector(document),
+		NewCollector(outbox, document),
 	)
 
 	// A limit on concurrent scrapes would let a few slow clients keep Prometheus out. Without one, each of
@@ -36,16 +36,23 @@ func metricsHandler(document func() status.Document) http.Handler {
 	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{DisableCompression: true})
 }
 
-// Collector is a [prometheus.Collector] for the metrics in the document that it returns.
-type Collector func() status.Document
+// NewCollector returns a collector for the metrics in a forwarder's document. The label outbox tells apart the
+// forwarders of one process, which no target label can.
+func NewCollector(outbox string, document func() status.Document) prometheus.Collector {
+	return prometheus.WrapCollectorWith(prometheus.Labels{"outbox": outbox}, collector(document))
+}
+
+// collector is a [prometheus.Collector] for the metrics in the document that it returns.
+type collector func() status.Document
 
 // Describe sends the same descriptors whichever values are known, because a registry identifies a
 // collector by them.
-func (Collector) Describe(descs chan<- *prometheus.Desc) {
+func (collector) Describe(descs chan<- *prometheus.Desc) {
 	known := new(int64)
 
 	complete := status.Document{Process: &status.Process{}}
 	complete.Process.Forwarder.ConfirmedLSN = 1
+	complete.WaitingEvents = known
 	complete.MissingEvents = known
 	complete.GapEvents = known
 	complete.DeadLetters = known
@@ -55,18 +62,18 @@ func (Collector) Describe(descs chan<- *prometheus.Desc) {
 	complete.Slot.RetainedBytes = known
 	complete.Slot.SafeWALSize = known
 
-	prometheus.DescribeByCollect(Collector(func() status.Document { return complete }), descs)
+	prometheus.DescribeByCollect(collector(func() status.Document { return complete }), descs)
 }
 
 // Collect sends the current values. It performs no I/O.
-func (c Collector) Collect(metrics chan<- prometheus.Metric) {
+func (c collector) Collect(metrics chan<- prometheus.Metric) {
 	d := c()
 
 	out := scrape(metrics)
 	out.collectCounters(d.Process.Forwarder.Counters)
 	out.collectLatency(d.Process.Forwarder.Counters)
 	out.collectProcess(d)
-	out.collectServers(d.Servers)
+	out.collectServers(d)
 }
 
 // scrape receives the metrics of one request. Dashboards and alerts depend on their names and
@@ -135,19 +142,20 @@ func (out scrape) collectProcess(d status.Document) {
 	}
 }
 
-func (out scrape) collectServers(s status.Servers) {
+func (out scrape) collectServers(d status.Document) {
 	gauges := []struct {
 		name  string
 		help  string
 		value *int64
 	}{
-		{"missing_events", "Events that have a row but no message, and that wait for recover or accept.", s.MissingEvents},
-		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the leader's last search.", s.GapEvents},
-		{"dead_letters", "Unresolved dead letters.", s.DeadLetters},
-		{"held_events", "Events that wait for an earlier dead letter of their aggregate.", s.HeldEvents},
-		{"slot_lag_bytes", "Replication lag: bytes of WAL that the slot has not confirmed.", s.Slot.LagBytes},
-		{"slot_retained_bytes", "Bytes of WAL that the server retains for the slot.", s.Slot.RetainedBytes},
-		{"slot_safe_bytes", "Bytes of WAL that can be written before the slot risks invalidation.", s.Slot.SafeWALSize},
+		{"events_waiting", "Undelivered events in the slot. For a large backlog, it is a lower bound.", d.WaitingEvents},
+		{"missing_events", "Events that have a row but no message, and that wait for recover or accept.", d.MissingEvents},
+		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the leader's last search.", d.GapEvents},
+		{"dead_letters", "Unresolved dead letters.", d.DeadLetters},
+		{"held_events", "Events that wait for an earlier dead letter of their aggregate.", d.HeldEvents},
+		{"slot_lag_bytes", "Replication lag: bytes of WAL that the slot has not confirmed.", d.Slot.LagBytes},
+		{"slot_retained_bytes", "Bytes of WAL that the server retains for the slot.", d.Slot.RetainedBytes},
+		{"slot_safe_bytes", "Bytes of WAL that can be written before the slot risks invalidation.", d.Slot.SafeWALSize},
 	}
 
 	// An unknown value is omitted, because zero would look like a measurement.
@@ -157,19 +165,19 @@ func (out scrape) collectServers(s status.Servers) {
 		}
 	}
 
-	if s.Incidents == nil {
+	if d.Incidents == nil {
 		return
 	}
 
 	var isRetentionFailing float64
-	if s.RetentionFailure != nil {
+	if d.RetentionFailure != nil {
 		isRetentionFailing = 1
 	}
 	out.gauge(describe("retention_failing", "1 if the leader's last attempt to prune has failed, otherwise 0."), isRetentionFailing)
 
 	incidents := describe("incident_events", "Lost or orphaned events that no operator has accepted.", "kind")
 	for _, kind := range []ledger.State{ledger.Lost, ledger.Orphaned} {
-		out.gauge(incidents, float64(s.Incidents.Events(kind)), string(kind))
+		out.gauge(incidents, float64(d.Incidents.Events(kind)), string(kind))
 	}
 }
 

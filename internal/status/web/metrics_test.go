@@ -16,11 +16,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// scrapeOf returns the outbox_cdc series for a document, one per line.
+// scrapeOf is like labeledScrapeOf, but leaves out the label outbox.
 func scrapeOf(d status.Document) string {
+	return strings.NewReplacer(`{outbox="orders"}`, "", `outbox="orders",`, "", `,outbox="orders"`, "").Replace(labeledScrapeOf(d))
+}
+
+// labeledScrapeOf returns the outbox_cdc series for a document, one per line.
+func labeledScrapeOf(d status.Document) string {
 	// As in a forwarder, most values are still unknown when the collector is registered.
 	current := status.Document{Process: &status.Process{}}
-	handler := metricsHandler(func() status.Document { return current })
+	handler := metricsHandler("orders", func() status.Document { return current })
 	current = d
 
 	response := httptest.NewRecorder()
@@ -59,6 +64,7 @@ func fullDocument() status.Document {
 		},
 	}
 
+	d.WaitingEvents = new(int64(23))
 	d.DeadLetters = new(int64(2))
 	d.HeldEvents = new(int64(21))
 	d.RetentionFailure = &ledger.RetentionFailure{}
@@ -87,6 +93,7 @@ events_deduplicated_total 4
 events_lost_total 17
 events_published_total 3
 events_restored_total 16
+events_waiting 23
 gap_events 18
 held_events 21
 in_flight_events 5
@@ -113,13 +120,21 @@ verdict{level="critical",verdict="stalled"} 1`
 	}
 }
 
+func TestEverySeriesNamesItsOutbox(t *testing.T) {
+	for series := range strings.SplitSeq(labeledScrapeOf(fullDocument()), "\n") {
+		if !strings.Contains(series, `outbox="orders"`) {
+			t.Errorf("%q has no label outbox", series)
+		}
+	}
+}
+
 func TestUnknownValuesAreAbsent(t *testing.T) {
 	series := scrapeOf(status.Document{Process: &status.Process{}})
 	if series == "" {
 		t.Fatal("no metrics are exported")
 	}
 
-	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|missing|held|dead_letters )`).MatchString(series) {
+	if regexp.MustCompile(`outbox_cdc_(events_waiting|slot|confirmed|incident|missing|held|dead_letters )`).MatchString(series) {
 		t.Errorf("unknown values are exported:\n%s", series)
 	}
 }
@@ -164,7 +179,8 @@ func TestDashboardAndAlertsNameOnlyRealMetrics(t *testing.T) {
 	exported = append(exported, "outbox_cdc_state")
 
 	// Package inbox has tests for the names of its own metrics.
-	exported = append(exported, "outbox_cdc_inbox_stalled", "outbox_cdc_inbox_dead_letters")
+	exported = append(exported, "outbox_cdc_inbox_stalled", "outbox_cdc_inbox_dead_letters", "outbox_cdc_inbox_events_total",
+		"outbox_cdc_inbox_handler_seconds_bucket", "outbox_cdc_inbox_held_messages")
 
 	for _, path := range []string{"../../../deploy/grafana/outbox-cdc.json", "../../../deploy/prometheus/outbox-cdc.rules.yml"} {
 		content, err := os.ReadFile(path)

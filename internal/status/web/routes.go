@@ -30,7 +30,7 @@ func routes(monitor monitor) http.Handler {
 	mux.HandleFunc("GET /livez", h.liveness)
 	mux.HandleFunc("GET /readyz", h.readiness)
 	mux.HandleFunc("GET /status", h.status)
-	mux.Handle("GET /metrics", metricsHandler(monitor.Document))
+	mux.Handle("GET /metrics", metricsHandler(monitor.OutboxName(), monitor.Document))
 
 	for _, name := range []string{"style.css", "page.js", "format.js", "dom.js", "plots.js", "uplot.js"} {
 		mux.HandleFunc("GET /"+name, func(w http.ResponseWriter, r *http.Request) {

@@ -33,6 +33,7 @@ const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 
 
 // monitor is implemented by [status.Monitor].
 type monitor interface {
+	OutboxName() string
 	Refresh()
 	Document() status.Document
 	DocumentWithActivity(after int64) status.Document

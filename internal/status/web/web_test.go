@@ -17,6 +17,8 @@ import (
 
 type readyMonitor struct{}
 
+func (readyMonitor) OutboxName() string { return "orders" }
+
 func (readyMonitor) Refresh() {}
 
 func (readyMonitor) Document() status.Document {

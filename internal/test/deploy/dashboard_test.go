@@ -6,9 +6,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -18,7 +20,13 @@ type panel struct {
 	Title       string
 	FieldConfig struct {
 		Defaults struct {
-			Mappings []mapping
+			Mappings   []mapping
+			Thresholds struct {
+				Steps []struct {
+					Color string
+					Value float64
+				}
+			}
 		}
 	}
 	Targets []struct {
@@ -38,6 +46,17 @@ func (p panel) isTile() bool { return p.Type == "stat" }
 
 // isVerdict reports whether this is the one tile that shows names, and always has data.
 func (p panel) isVerdict() bool { return p.Title == "Verdict" }
+
+// colorOf returns the color of the last threshold that a value reaches.
+func (p panel) colorOf(value float64) (color string) {
+	for i, step := range p.FieldConfig.Defaults.Thresholds.Steps {
+		if i == 0 || value >= step.Value {
+			color = step.Color
+		}
+	}
+
+	return color
+}
 
 func readPanels(t *testing.T) []panel {
 	t.Helper()
@@ -80,16 +99,16 @@ func TestDashboardFollowsTheForwardersToTheirEnd(t *testing.T) {
 	// Through the proxy, the same forwarder poses as a second outbox.
 	f := startForwarder(t)
 	staging := testenv.NewProxy(t, f.address)
-	d := dashboard{prometheus: startPrometheus(t, f.address, staging.Address()), panels: readPanels(t)}
+	d := dashboard{prometheus: startPrometheus(t, f.address, staging.Address(), startConsumer(t, f)), panels: readPanels(t)}
 
-	d.waitVerdicts("production", "delivering")
-	d.waitVerdicts("staging", "delivering")
-	d.waitVerdicts("never-scraped", "no leader")
+	d.waitVerdicts("production", "green delivering")
+	d.waitVerdicts("staging", "green delivering")
+	d.waitVerdicts("never-scraped", "red no leader")
 
 	// A healthy outbox does not hide one that has stopped.
 	staging.Cut()
-	d.waitVerdicts(allNamespaces, "delivering", "no leader")
-	d.waitVerdicts("production", "delivering")
+	d.waitVerdicts(allNamespaces, "green delivering", "red no leader")
+	d.waitVerdicts("production", "green delivering")
 
 	// Every query has data, including that for the first dead letter of a reason.
 	testenv.Exec(t, f.databaseURL, appendPoisonSQL, appendEventSQL)
@@ -97,8 +116,13 @@ func TestDashboardFollowsTheForwardersToTheirEnd(t *testing.T) {
 		d.waitData(p, true)
 	}
 
+	d.waitVerdicts("production", "orange dead-letters")
+
+	must(t, f.postgres.Stop(t.Context(), devstack.StopImmediate))
+	d.waitVerdicts("production", "red postgres-unreachable")
+
 	f.Kill()
-	d.waitVerdicts(allNamespaces, "no leader")
+	d.waitVerdicts(allNamespaces, "red no leader")
 
 	for _, p := range d.panels {
 		if p.isTile() && !p.isVerdict() {
@@ -118,10 +142,12 @@ type dashboard struct {
 // substitute replaces Grafana's variables. The interval outlasts the test, so that a tile cannot pass
 // because its rate has expired.
 func substitute(expr, namespace string) string {
-	return strings.NewReplacer("$job", ".*", "$outbox", ".*", "$namespace", namespace, "$__rate_interval", "30m").Replace(expr)
+	variables := strings.NewReplacer("$job", ".*", "$outbox", ".*", "$consumer", ".*", "$namespace", namespace, "$__rate_interval", "30m")
+
+	return variables.Replace(expr)
 }
 
-// waitVerdicts waits until the verdict tile shows these names, which are in alphabetical order.
+// waitVerdicts waits until the verdict tile shows these colors and names, which are in alphabetical order.
 func (d dashboard) waitVerdicts(namespace string, want ...string) {
 	d.t.Helper()
 
@@ -135,7 +161,12 @@ func (d dashboard) waitVerdicts(namespace string, want ...string) {
 
 		var got []string
 		for _, s := range samples {
-			got = append(got, s.Labels["verdict"])
+			value, err := strconv.ParseFloat(fmt.Sprint(s.Value[1]), 64)
+			if err != nil {
+				return err
+			}
+
+			got = append(got, tile.colorOf(value)+" "+s.Labels["verdict"])
 		}
 		slices.Sort(got)
 

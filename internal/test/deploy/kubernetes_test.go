@@ -223,7 +223,9 @@ func (n namespace) expectPodMonitorToMatch() {
 			Selector struct {
 				MatchLabels map[string]string `json:"matchLabels"`
 			} `json:"selector"`
-			Endpoints []struct {
+			JobLabel     string   `json:"jobLabel"`
+			TargetLabels []string `json:"podTargetLabels"`
+			Endpoints    []struct {
 				Port string `json:"port"`
 			} `json:"podMetricsEndpoints"`
 		} `json:"spec"`
@@ -232,6 +234,13 @@ func (n namespace) expectPodMonitorToMatch() {
 
 	for label, value := range monitor.Spec.Selector.MatchLabels {
 		n.expectPod(".metadata.labels."+strings.ReplaceAll(label, ".", `\.`), value)
+	}
+
+	// The tests of the alerting rules assume these target labels.
+	n.expectPod(".metadata.labels."+strings.ReplaceAll(monitor.Spec.JobLabel, ".", `\.`), "orders")
+	n.expectPod(".metadata.labels.outbox", "")
+	if got := monitor.Spec.TargetLabels; !slices.Equal(got, []string{"app.kubernetes.io/name"}) {
+		n.t.Errorf("the target labels are %q, want only app.kubernetes.io/name", got)
 	}
 
 	n.expectPod(".spec.containers[0].ports[0].name", monitor.Spec.Endpoints[0].Port)

@@ -3,11 +3,13 @@
 package deploy
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"path/filepath"
 	"regexp"
@@ -15,6 +17,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+	client "github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/outbox-cdc/outbox-cdc/inbox"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -77,6 +87,8 @@ type forwarder struct {
 	*testenv.Program
 	address     string
 	databaseURL string
+	natsURL     string
+	postgres    *testenv.Cluster
 }
 
 func startForwarder(t *testing.T) forwarder {
@@ -85,14 +97,45 @@ func startForwarder(t *testing.T) forwarder {
 	// Without a limit, a slot has no headroom.
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"max_slot_wal_keep_size": "512MB"}})
 
-	f := forwarder{address: freeAddress(t), databaseURL: server.NewDatabase(t)}
+	f := forwarder{address: freeAddress(t), databaseURL: server.NewDatabase(t), natsURL: testenv.NATS(t).URL(), postgres: server}
 	f.Program = testenv.Run(t, testenv.Binary(t), "start", "--setup",
 		"--database-url", f.databaseURL,
-		"--nats-url", testenv.NATS(t).URL(),
+		"--nats-url", f.natsURL,
 		"--http", f.address)
 	f.WaitLine(`"state":"streaming"`, timeout)
 
 	return f
+}
+
+// startConsumer handles the events of a forwarder until the test ends, and returns the address of its metrics.
+func startConsumer(t *testing.T, f forwarder) (address string) {
+	t.Helper()
+
+	pool, err := pgxpool.New(t.Context(), f.databaseURL)
+	must(t, err)
+	t.Cleanup(pool.Close)
+	must(t, inbox.Migrate(t.Context(), pool))
+
+	conn, err := nats.Connect(f.natsURL)
+	must(t, err)
+	t.Cleanup(conn.Close)
+
+	js, err := jetstream.New(conn)
+	must(t, err)
+
+	registry := client.NewRegistry()
+	server := httptest.NewServer(promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
+	t.Cleanup(server.Close)
+
+	ignore := func(context.Context, pgx.Tx, inbox.Event) error { return nil }
+	consumer, err := inbox.New(pool, js, ignore, inbox.Config{Name: "billing", Registerer: registry})
+	must(t, err)
+
+	done := make(chan error, 1)
+	go func() { done <- consumer.Run(t.Context()) }()
+	t.Cleanup(func() { must(t, <-done) })
+
+	return server.Listener.Addr().String()
 }
 
 // prometheus is a running Prometheus server.
@@ -107,15 +150,18 @@ global: {scrape_interval: 2s}
 scrape_configs:
   - job_name: pods
     static_configs:
-      - {targets: [%q], labels: {namespace: production, outbox: orders}}
-      - {targets: [%q], labels: {namespace: staging, outbox: orders}}
+      - {targets: [%q], labels: {namespace: production}}
+      - {targets: [%q], labels: {namespace: staging}}
+  - job_name: billing
+    static_configs:
+      - {targets: [%q], labels: {namespace: production}}
 `
 
 // startPrometheus takes the addresses to scrape. It does not wait for the server to be ready.
-func startPrometheus(t *testing.T, production, staging string) prometheus {
+func startPrometheus(t *testing.T, production, staging, consumer string) prometheus {
 	t.Helper()
 
-	config := writeTempFile(t, "prometheus.yml", fmt.Sprintf(prometheusConfigTemplate, production, staging))
+	config := writeTempFile(t, "prometheus.yml", fmt.Sprintf(prometheusConfigTemplate, production, staging, consumer))
 	address := freeAddress(t)
 
 	testenv.Run(t, "prometheus",

@@ -208,12 +208,15 @@ func (f *forwarder) waitReadyz(want int) {
 // metricAbsent is the value of a series that the forwarder does not expose.
 const metricAbsent = -1
 
-// metric returns the value of a series, written `name` or `name{label="value"}`, or metricAbsent.
+var outboxLabel = regexp.MustCompile(`\{outbox="\w+"\}|outbox="\w+",|,outbox="\w+"`)
+
+// metric returns the value of a series, written `name` or `name{label="value"}` without the label outbox,
+// or metricAbsent.
 func (f *forwarder) metric(series string) float64 {
 	f.tb.Helper()
 
 	_, body := f.get("/metrics")
-	for line := range strings.SplitSeq(body, "\n") {
+	for line := range strings.SplitSeq(outboxLabel.ReplaceAllString(body, ""), "\n") {
 		if text, ok := strings.CutPrefix(line, series+" "); ok {
 			v, err := strconv.ParseFloat(text, 64)
 			if err != nil {

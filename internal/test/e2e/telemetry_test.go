@@ -81,7 +81,7 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 		"/livez":   "",
 		"/readyz":  "",
 		"/":        "<html",
-		"/metrics": "outbox_cdc_build_info{",
+		"/metrics": `outbox_cdc_events_published_total{outbox="` + o.slot + `"}`,
 	}
 	for path, want := range endpoints {
 		if code, body := f.get(path); code != http.StatusOK || !strings.Contains(body, want) {
@@ -117,6 +117,28 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 
 	addressInUse := strings.TrimPrefix(f.url, "http://")
 	expectError(t, o.run("start", "--http", addressInUse), exitOperator, "address|listen", "--http")
+}
+
+func TestWaitingEventsAreExportedDuringANATSOutage(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	_, nats := o.useProxies()
+	f := o.startStreaming()
+
+	o.insert("before", 3)
+	o.expectAll()
+	o.waitConfirmed()
+
+	// Nothing may request the page or /status, which make the forwarder count in any case.
+	nats.Cut()
+	o.insert("during", 7)
+	f.waitLog("NATS is unreachable")
+	f.waitMetric("outbox_cdc_events_waiting", 7)
+
+	nats.Heal()
+	f.waitMetric("outbox_cdc_events_waiting", 0)
 }
 
 func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {

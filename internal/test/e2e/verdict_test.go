@@ -23,7 +23,7 @@ import (
 const stallDeadline = 60 * time.Second
 
 var (
-	verdictSeries = regexp.MustCompile(`outbox_cdc_verdict\{level="\w+",verdict="([\w-]+)"\} 1`)
+	verdictSeries = regexp.MustCompile(`outbox_cdc_verdict\{level="\w+",outbox="\w+",verdict="([\w-]+)"\} 1`)
 	pageDocument  = regexp.MustCompile(`(?s)id="initial-status">(.*?)</script>`)
 )
 
