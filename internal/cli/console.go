@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
-	"sync/atomic"
 
 	"golang.org/x/term"
 
@@ -29,9 +28,6 @@ type console struct {
 	// isExplained keeps printFatal from repeating an error. It is set once a report that contains the
 	// error has gone to the same terminal or file as standard error.
 	isExplained bool
-
-	// loggedJSON is set by the first JSON log line. Standard error then stays JSON to the end.
-	loggedJSON atomic.Bool
 }
 
 // printResult prints document if --json was given, and text otherwise.
@@ -40,7 +36,7 @@ func (c *console) printResult(document any, text string) error {
 		return c.printRaw(printableLines(text))
 	}
 
-	encoder := json.NewEncoder(c.stdout)
+	encoder := json.NewEncoder(printableJSON{c.stdout})
 	encoder.SetEscapeHTML(false)
 	encoder.SetIndent("", "  ")
 
@@ -84,7 +80,7 @@ func (c *console) printOutcome(kind, name, result string) error {
 
 // printJSONLine prints one document of a stream.
 func (c *console) printJSONLine(document any) error {
-	if err := json.NewEncoder(c.stdout).Encode(document); err != nil {
+	if err := json.NewEncoder(printableJSON{c.stdout}).Encode(document); err != nil {
 		return fmt.Errorf("write JSON: %w", err)
 	}
 
@@ -120,17 +116,17 @@ func (c *console) printFatal(err error) {
 		attrs = append(attrs, "code", code)
 	}
 
-	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("exiting because of an error", append(attrs, "state", reporting.Failed)...)
+	c.newJSONLogger(nil).Error("exiting because of an error", append(attrs, "state", reporting.Failed)...)
 }
 
 func (c *console) logsJSON() bool {
-	return c.logFormat == "json" || c.loggedJSON.Load()
+	return c.logFormat == "json"
 }
 
 // printProblem writes a problem and its hint to standard error, in the format of the preceding logs.
 func (c *console) printProblem(label, message, hint string) {
 	if c.logsJSON() {
-		log := slog.New(slog.NewJSONHandler(c.stderr, nil))
+		log := c.newJSONLogger(nil)
 
 		if label == string(rules.LevelWarn) {
 			log.Warn("found a possible problem", "warning", message, "hint", hint)
@@ -151,21 +147,20 @@ func (c *console) newLogger() *slog.Logger {
 
 	options := &slog.HandlerOptions{Level: level}
 
-	defaultsToText := c.logFormat == "" && term.IsTerminal(int(os.Stderr.Fd()))
-	if c.logFormat == "text" || defaultsToText {
-		return slog.New(slog.NewTextHandler(c.stderr, options))
+	if c.logsJSON() {
+		return c.newJSONLogger(options)
 	}
 
-	return slog.New(slog.NewJSONHandler(jsonLogWriter{c}, options))
+	return slog.New(slog.NewTextHandler(c.stderr, options))
 }
 
-// jsonLogWriter writes to standard error and records that it did.
-type jsonLogWriter struct {
-	console *console
+func (c *console) newJSONLogger(options *slog.HandlerOptions) *slog.Logger {
+	return slog.New(slog.NewJSONHandler(printableJSON{c.stderr}, options))
 }
 
-func (w jsonLogWriter) Write(line []byte) (int, error) {
-	w.console.loggedJSON.Store(true)
-
-	return w.console.stderr.Write(line)
+// preferJSONLogs selects JSON, unless the user has chosen a format or standard error is a terminal.
+func (c *console) preferJSONLogs() {
+	if c.logFormat == "" && !term.IsTerminal(int(os.Stderr.Fd())) {
+		c.logFormat = "json"
+	}
 }

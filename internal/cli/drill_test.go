@@ -51,7 +51,7 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": server.URL()}
 
 	drill := env.start(t, "drill", "--observe", "--duration", "1h", "--log-level", "debug")
-	drill.WaitLine(`"node":"[AB]".*"state":"streaming"`, 2*testenv.Timeout)
+	drill.WaitLine(`node=[AB] .*state=streaming`, 2*testenv.Timeout)
 	drill.WaitLine("stands by", 2*testenv.Timeout)
 
 	server.Stop()

@@ -2,9 +2,12 @@ package cli
 
 import (
 	"fmt"
+	"io"
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf16"
+	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
 )
@@ -60,6 +63,34 @@ func escapeControls(text, except string) string {
 	}
 
 	return escaped.String()
+}
+
+// printableJSON escapes the characters that [printable] escapes and the JSON encoders do not, such as U+009B and
+// U+202E. They can occur only in strings, whose values stay the same. Each write must be a whole document.
+type printableJSON struct {
+	out io.Writer
+}
+
+func (w printableJSON) Write(document []byte) (int, error) {
+	escaped := make([]byte, 0, len(document))
+
+	for _, r := range string(document) {
+		// The encoder has escaped these in strings, so any that remain are white space between values.
+		if r < ' ' || strconv.IsGraphic(r) {
+			escaped = utf8.AppendRune(escaped, r)
+			continue
+		}
+
+		for _, unit := range utf16.AppendRune(nil, r) {
+			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
+		}
+	}
+
+	if _, err := w.out.Write(escaped); err != nil {
+		return 0, err
+	}
+
+	return len(document), nil
 }
 
 // fieldList lays out labeled values, one per line, and escapes control characters in them.

@@ -31,7 +31,7 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 		{args: "status --slot A-b", want: "--slot"},
 		{args: "status --subject {nope", want: "nope"},
 		{args: "setup --columns debezium --subject {nope}", want: "nope"},
-		{args: "start --max-in-flight 100000 --http off", want: "--max-in-flight"},
+		{args: "start --max-in-flight 100000 --http off --log-format text", want: "--max-in-flight"},
 		{args: "uninstall", want: "--yes"},
 		{args: "status --nats-url http://127.0.0.1", want: "--nats-url"},
 		{args: "status --nats-creds /no/such", want: "/no/such"},
@@ -151,6 +151,49 @@ func TestErrorsStayJSONAfterJSONLogs(t *testing.T) {
 			t.Errorf("%s: the last line is %v", args, last)
 		}
 	}
+}
+
+func TestOnlyServicesDefaultToJSONLogs(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	// The unknown variable causes a warning.
+	env := newEnvironment(t)
+	env["OUTBOX_CDC_UNKNOWN"] = "1"
+
+	_, stderr := env.run(t, 3, "slot", "show")
+	expectContains(t, stderr, "level=WARN")
+	expectContains(t, stderr, "\nhint: ")
+
+	_, stderr = env.run(t, 3, "start", "--http", "off")
+	for line := range strings.Lines(stderr) {
+		parseJSON(t, line)
+	}
+	expectContains(t, stderr, `"level":"WARN"`)
+}
+
+func TestJSONEscapesControlCharacters(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const (
+		aggregateID = "é\u007f\u009b\u202e\U000e0001"
+		escaped     = `é\u007f\u009b\u202e\udb40\udc01`
+	)
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+	env.exec(t, "SELECT outbox_append('order', '"+aggregateID+"', 'Placed', '{}', topic => 'not a subject')")
+
+	record := env.start(t, "start", "--http", "off").WaitLine("dead letter", testenv.Timeout)
+	expectContains(t, record, escaped)
+
+	if got := parseJSON(t, record)["aggregate"]; got != "order/"+aggregateID {
+		t.Errorf("the aggregate is %q, want it unchanged", got)
+	}
+
+	stdout, _ := env.run(t, 0, "dead-letter", "list", "--json")
+	expectContains(t, stdout, escaped)
 }
 
 func TestUsageErrorsHonorLogFormatVariable(t *testing.T) {

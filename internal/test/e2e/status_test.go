@@ -146,7 +146,7 @@ func TestLongCommandsLogTheirProgress(t *testing.T) {
 			o.startStreaming()
 			o.insert("a", 2)
 
-			o.run(command...).WaitLine(`"msg":"still working","step":"waiting for the slot"`, testenv.Timeout)
+			o.run(command...).WaitLine(`msg="still working" step="waiting for the slot"`, testenv.Timeout)
 		})
 	}
 }
