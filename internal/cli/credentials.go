@@ -16,11 +16,11 @@ import (
 var errCredentials = errors.New("must not contain credentials; pass them in a file, --database-url or --nats-url")
 
 var credentialPattern = regexp.MustCompile(strings.Join([]string{
-	`://[^/\s]+(:\S*)?@`,  // a URL with a password or token
-	`---BEGIN`,            // the contents of a PEM or NATS credentials file
-	`^LS0tLS1CRUdJT`,      // the same in base64
-	`^eyJ0eXAiOiJKV1Qi`,   // a NATS JWT
-	`^SU[A-Z2-7]{56}\s*$`, // an NKey user seed
+	`://[^/\s]+(:\S*)?@`,   // a URL with a password or token
+	`---BEGIN`,             // the contents of a PEM or NATS credentials file
+	`^LS0tLS1CRUdJT`,       // the same in base64
+	`^eyJ[\w-]+\.[\w-]+\.`, // a JWT
+	`^SU[A-Z2-7]{56}\s*$`,  // an NKey user seed
 }, "|"))
 
 func containsCredentials(text string) bool {

@@ -66,6 +66,19 @@ func TestCredentialsGivenAsFileNameAreNotEchoed(t *testing.T) {
 	}
 }
 
+func TestMisplacedTokenIsNotEchoed(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	// Unlike those of NATS, most JWTs begin with the algorithm.
+	const token = "eyJhbGciOiJIUzI1NiJ9.Secr3t.signature"
+
+	for _, flag := range []string{"--nats-creds", "--nats-nkey", "--nats-context", "--config", "--slot", "--nats-token"} {
+		_, stderr := environment{}.run(t, 2, "status", flag+"="+token)
+		expectHidden(t, stderr, "Secr3t")
+	}
+}
+
 func TestLogsDoNotDependOnThePassword(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
