@@ -7,6 +7,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // SetUp plans a setup and, unless opts.DryRun is set, applies it. It supplies opts.Outbox, IsStreamNamed and Log,
@@ -35,7 +38,7 @@ func (a *App) withPlanner(ctx context.Context, opts setup.Options, use func(*set
 	return Run(ctx, a, needs, func(op *Operation) (*setup.Plan, error) {
 		// A failure to connect becomes a finding of the plan, so that it does not hide those about PostgreSQL.
 		if !opts.NoStream {
-			if op.nats, opts.NATSErr = a.dialNATS(ctx); opts.NATSErr == nil {
+			if op.nats, opts.NATSErr = a.dialNATSForSetup(ctx, op); opts.NATSErr == nil {
 				defer op.nats.Close()
 			}
 		}
@@ -51,6 +54,18 @@ func (a *App) withPlanner(ctx context.Context, opts setup.Options, use func(*set
 
 		return planner.Plan, use(planner)
 	})
+}
+
+// dialNATSForSetup is like dialNATS, but does not wait for NATS if PostgreSQL rules out a setup anyway, as with
+// the wrong wal_level.
+func (a *App) dialNATSForSetup(ctx context.Context, op *Operation) (*stream.Client, error) {
+	// The planner repeats the inspection, and reports its error.
+	inst, err := catalog.Inspect(ctx, op.Conn, op.Outbox)
+	if err != nil || rules.WithoutSlot(inst).For(rules.Setup).Fault() != nil {
+		return stream.DialWithRetry(ctx, a.cfg.NATS, stream.RetryPolicy{})
+	}
+
+	return a.dialNATS(ctx)
 }
 
 // SetUpAndLog is like [App.SetUp], but reports to the log.

@@ -79,6 +79,20 @@ func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "127.0.0.1:1")
 }
 
+func TestWALLevelIsReportedWithoutWaitingForNATS(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
+	env := environment{"DATABASE_URL": cluster.URL("postgres"), "NATS_URL": "nats://127.0.0.1:1"}
+
+	setup := env.start(t, "setup")
+	setup.WaitExit(3, 2*testenv.Timeout)
+
+	expectContains(t, setup.Lines()[0], "wal_level")
+	expectContains(t, setup.Stderr(), "127.0.0.1:1")
+}
+
 func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
