@@ -208,7 +208,10 @@ func TestCopyOfStreamHidesNoLoss(t *testing.T) {
 	o.copyStreamInPlace()
 
 	o.expectRecover(recovered{})
-	o.expectIncident(o.startStreaming(), "lost", lost)
+
+	f := o.startStreaming()
+	f.waitMetric("outbox_cdc_events_lost_total", 1)
+	o.expectIncident(f, "lost", lost)
 }
 
 func TestMoveBackNamesPrunedInterimEvents(t *testing.T) {
