@@ -1,10 +1,14 @@
 package cli_test
 
 import (
+	"errors"
+	"fmt"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -63,6 +67,51 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 	drill.Signal(syscall.SIGINT)
 	drill.WaitLine("once and in order", 2*testenv.Timeout)
 	drill.WaitExit(0, testenv.Timeout)
+}
+
+func TestObservingDrillReportsOneNumberPerOutage(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	// No event is written while PostgreSQL is down. Afterward, a backlog grows until NATS is back too.
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.NATS(t)
+	env := environment{"DATABASE_URL": cluster.URL("postgres"), "NATS_URL": server.URL()}
+
+	drill := env.start(t, "drill", "--observe", "--duration", "1h")
+	drill.WaitLine("stands by", 2*testenv.Timeout)
+
+	must(t, cluster.Stop(t.Context(), devstack.StopFast))
+	server.Stop()
+	drill.WaitLine("no events since", testenv.Timeout)
+
+	must(t, cluster.Start(t.Context()))
+	outboxTable := env.query(t, "SELECT nspname || '.outbox' FROM pg_namespace WHERE nspname LIKE 'outbox_cdc_drill%'")[0]
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		const hasBacklogSQL = `
+			SELECT coalesce(min(occurred_at) < now() - interval '3 s', false)::text
+			FROM %s
+			WHERE occurred_at > pg_postmaster_start_time()`
+
+		if env.query(t, fmt.Sprintf(hasBacklogSQL, outboxTable))[0] != "true" {
+			return errors.New("no event has waited long enough")
+		}
+
+		return nil
+	})
+
+	server.Start()
+	drill.WaitLine("[AB] delivers", 2*testenv.Timeout)
+	drill.Signal(syscall.SIGINT)
+	drill.WaitExit(0, 2*testenv.Timeout)
+
+	outages := submatches(regexp.MustCompile(`\+([\d.]+) s [AB] delivers`), drill.Stdout())
+	if len(outages) != 1 {
+		t.Fatalf("want one outage:\n%s", drill.Stdout())
+	}
+
+	expectContains(t, drill.Stdout(), "Longest delay "+outages[0]+" s")
 }
 
 // If the forwarders bypassed their proxies, the drill would pass without injecting network faults.

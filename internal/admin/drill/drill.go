@@ -191,7 +191,7 @@ func (d *drill) runUnderLoad(ctx context.Context) error {
 	defer stopWriting()
 
 	writer.Go(func() { d.writeEvents(writeCtx) })
-	d.timeline.addf("%s leads, %s stands by; writing %g events per second",
+	d.timeline.addf("the drill's forwarder %s leads, %s stands by; writing %g events per second",
 		d.nodes.leader().name, d.nodes.standby().name, d.cfg.Rate)
 
 	if d.cfg.Observe {

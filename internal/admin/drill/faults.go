@@ -163,20 +163,42 @@ func (d *drill) observe(ctx context.Context) {
 		d.recorder.beginFault()
 		entry := d.timeline.addf("no events since %s; %s", newest.Format(time.TimeOnly), d.nodes)
 
-		effect := d.waitForDelivery(ctx, newest)
+		effect := d.waitForEndOfOutage(ctx, newest, threshold/2)
 		d.timeline.setEffect(entry, effect)
 		d.recorder.endFault()
 	}
+}
+
+// waitForEndOfOutage waits until an event arrives that is at most maxAge old, and describes the outcome. The first
+// event to arrive does not end the outage: it is usually old, so the rest of the backlog would look like another.
+func (d *drill) waitForEndOfOutage(ctx context.Context, since time.Time, maxAge time.Duration) string {
+	hasCaughtUp := func() bool { return time.Since(d.recorder.progress().newestEvent) <= maxAge }
+
+	for !waitUntil(ctx, hasCaughtUp) {
+		if ctx.Err() != nil || !d.hasTimeLeft() {
+			return notResumed
+		}
+	}
+
+	outage := time.Since(since)
+	d.recorder.addOutage(outage)
+
+	return d.describeResumption(ctx, outage)
 }
 
 // waitForDelivery waits for an event written after since, and describes the outcome.
 func (d *drill) waitForDelivery(ctx context.Context, since time.Time) string {
 	resumed := func() bool { return d.recorder.progress().newestEvent.After(since) }
 	if !waitUntil(ctx, resumed) {
-		return "delivery did not resume"
+		return notResumed
 	}
 
-	elapsed := time.Since(since)
+	return d.describeResumption(ctx, time.Since(since))
+}
+
+const notResumed = "delivery did not resume"
+
+func (d *drill) describeResumption(ctx context.Context, elapsed time.Duration) string {
 	sleep(ctx, logDelay)
 
 	return fmt.Sprintf("+%.1f s %s delivers", elapsed.Seconds(), d.nodes.leader().name)

@@ -54,6 +54,14 @@ func (r *recorder) add(e event) {
 	}
 }
 
+// addOutage counts an outage as a delay. No event shows all of it if PostgreSQL has accepted none meanwhile.
+func (r *recorder) addOutage(duration time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.longestDelay = max(r.longestDelay, duration)
+}
+
 // beginFault suspends the sampling of latencies until endFault, so that the percentiles describe normal delivery.
 func (r *recorder) beginFault() {
 	r.mu.Lock()

@@ -202,7 +202,7 @@ type drillReport struct {
 func (p *pair) drillSwitchover(afterPromotion func()) (report drillReport) {
 	p.tb.Helper()
 
-	drill := p.run("drill", "--observe", "--duration", "1h", "--json")
+	drill := p.run("drill", "--observe", "--duration", "1h", "--rate", "20", "--json")
 	drill.WaitLine("stands by", 2*testenv.Timeout)
 
 	// A fast shutdown sends all WAL to a connected standby server.
