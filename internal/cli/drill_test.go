@@ -142,6 +142,7 @@ func TestDrillNamesAMissingPrivilege(t *testing.T) {
 	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": testenv.WithUser(t, server.URL(), "fwd", "pw")}
 
 	_, stderr := env.run(t, 3, "drill")
+	expectContains(t, stderr, "administrators' logins")
 	expectContains(t, stderr, "stream outbox_cdc_drill_")
 	expectContains(t, stderr, "credentials of the NATS administrator")
 
@@ -150,6 +151,7 @@ func TestDrillNamesAMissingPrivilege(t *testing.T) {
 	env = environment{"DATABASE_URL": testenv.WithUser(t, env["DATABASE_URL"], role, "pw"), "NATS_URL": testenv.SharedNATS(t)}
 
 	_, stderr = env.run(t, 3, "drill")
+	expectContains(t, stderr, "administrators' logins")
 	expectContains(t, stderr, "CREATE")
 }
 

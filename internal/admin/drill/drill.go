@@ -112,7 +112,7 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 	// Remove what a killed drill may have left, before anything is created. A user who may not delete the
 	// stream finds out now rather than during the cleanup.
 	if err := d.sandbox.remove(ctx); err != nil {
-		return Report{}, d.sandbox.addPrivilegeHint(err)
+		return Report{}, explainMissingPrivilege(err)
 	}
 
 	report, err := d.runInSandbox(ctx, conn)
@@ -122,7 +122,7 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 			d.timeline.addf("%s", leftover)
 		}
 
-		return Report{}, d.sandbox.addPrivilegeHint(err)
+		return Report{}, explainMissingPrivilege(err)
 	}
 
 	report.Failovers = d.failovers.list()

@@ -107,14 +107,7 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 		return err
 	}
 
-	err = plan.Apply(ctx, func(setup.Action) {})
-	if fault.Is(err, fault.CodeServerPrivileges) {
-		const hint = "run the drill as the PostgreSQL administrator, or as a role with REPLICATION and with CREATE on the database"
-
-		return fault.NewOperator(fault.CodeServerPrivileges, err.Error(), hint, nil)
-	}
-
-	return err
+	return plan.Apply(ctx, func(setup.Action) {})
 }
 
 // streamSize returns the max_bytes of the drill's stream, or 0 if the account requires none.
@@ -137,19 +130,22 @@ func (s *sandbox) streamSize(ctx context.Context, replicas int) (int64, error) {
 	return size, nil
 }
 
-// addPrivilegeHint adds to the error for a missing privilege that a drill needs more of them than a forwarder.
-func (s *sandbox) addPrivilegeHint(err error) error {
-	failure := *fault.Classify(err)
+// explainMissingPrivilege adds to the error for a missing privilege that a drill needs more of them than a
+// forwarder. It names both servers, because the forwarder's login is usually restricted on both.
+func explainMissingPrivilege(err error) error {
+	code := fault.Classify(err).Code
+	if pg.SQLState(err) == pgerrcode.InsufficientPrivilege {
+		code = fault.CodeServerPrivileges
+	}
 
-	switch {
-	case failure.Code == fault.CodeNATSPermission:
-		failure.What = "the drill needs to create, use and delete a temporary stream of its own: " + failure.Error()
-		failure.Hint = "run the drill with the credentials of the NATS administrator"
-	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege:
-		failure.Hint = "run the drill as a role that has REPLICATION, and the CREATE privilege on the database"
-	default:
+	if code != fault.CodeServerPrivileges && code != fault.CodeNATSPermission {
 		return err
 	}
 
-	return &failure
+	const (
+		message = "drill needs the administrators' logins to create and delete a temporary outbox of its own"
+		hint    = "run drill with the credentials of the NATS administrator, and of a role with REPLICATION and with CREATE on the database"
+	)
+
+	return fault.NewOperator(code, message+": "+err.Error(), hint, nil)
 }
