@@ -2,6 +2,7 @@ package app
 
 import (
 	"context"
+	"log/slog"
 
 	"github.com/jackc/pgerrcode"
 
@@ -63,18 +64,18 @@ func (a *App) createFirstSlot(ctx context.Context, opts StartOptions) {
 
 // replaceSlot is called by a forwarder whose slot is lost. It creates a new slot, and queues the
 // undelivered rows, which that slot will never see.
-func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
+func (a *App) replaceSlot(ctx context.Context, opts StartOptions, log *slog.Logger) error {
 	result, err := Run(ctx, a, Needs{NATS: NATSRequired}, func(op *Operation) (reconcile.RecoverResult, error) {
 		return reconcile.CreateSlot(ctx, op.Conn, op.Stream(), op.Outbox, reconcile.SlotOptions{
 			NoFailover: opts.Setup.NoFailover,
 			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
-			Log:        a.cfg.Log,
+			Log:        log,
 		})
 	})
 
 	// Replaced is false if another forwarder was quicker.
 	if err == nil && result.Replaced {
-		a.cfg.Log.Info("queued the undelivered rows", "queued", result.Queued)
+		log.Info("queued the undelivered rows", "queued", result.Queued)
 	}
 
 	return err

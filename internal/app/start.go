@@ -2,6 +2,7 @@ package app
 
 import (
 	"context"
+	"log/slog"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -120,7 +121,7 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 	cfg := forwarder.Config{Outbox: a.Outbox(), Options: opts.Options, Retention: opts.Retention, DB: db, NATS: a.cfg.NATS}
 
 	if !opts.DisableRecovery {
-		cfg.ReplaceSlot = func(ctx context.Context) error { return a.replaceSlot(ctx, opts) }
+		cfg.ReplaceSlot = func(ctx context.Context, log *slog.Logger) error { return a.replaceSlot(ctx, opts, log) }
 	}
 
 	return forwarder.New(cfg, a.cfg.Log)

@@ -32,6 +32,10 @@ type Delivery struct {
 
 	// unloggedStored counts the events that were already stored, and have not been logged yet.
 	unloggedStored int
+
+	// backlog counts the events that the session has published before it has caught up.
+	backlog     int
+	hasCaughtUp bool
 }
 
 // Sent is an event whose message has been sent. The receiver retains neither pointer.
@@ -87,6 +91,12 @@ func (d *Delivery) ReachedMark(mode sink.Mode) {
 // never be reached, so CaughtUp logs the number of skipped events too.
 func (d *Delivery) CaughtUp() {
 	d.logAlreadyStored()
+
+	if !d.hasCaughtUp && d.backlog > 0 {
+		d.log.Info("delivered the events that were waiting", "events", d.backlog)
+	}
+	d.hasCaughtUp = true
+
 	d.noteCaughtUp()
 }
 
@@ -127,6 +137,10 @@ func (d *Delivery) Acknowledged(ctx context.Context, stored []Sent, ack sink.Ack
 	ackedAt := time.Now()
 	d.update(func(s *Status) { s.addPublished(stored, ackedAt) })
 	d.countRecovered(stored)
+
+	if !d.hasCaughtUp {
+		d.backlog += len(stored)
+	}
 
 	if d.log.Enabled(ctx, slog.LevelDebug) {
 		firstSequence := ack.Sequence - uint64(len(stored)-1)

@@ -141,6 +141,42 @@ func TestWaitingEventsAreExportedDuringANATSOutage(t *testing.T) {
 	f.waitMetric("outbox_cdc_events_waiting", 0)
 }
 
+func TestLogCountsTheEventsOfAnOutage(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	_, nats := o.useProxies()
+	f := o.startStreaming()
+
+	o.insert("before", 3)
+	o.expectAll()
+
+	nats.Cut()
+	f.waitLog("NATS is unreachable")
+	o.expectValue("false", "SELECT active::text FROM pg_replication_slots WHERE slot_name = '"+o.slot+"'")
+	o.insert("during", 7)
+	nats.Heal()
+
+	f.WaitLine(`"msg":"delivered the events that were waiting".*"events":7\b`, testenv.Timeout)
+}
+
+func TestLogOfASlotReplacementNamesTheForwarder(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("before", 1)
+	o.dropSlot()
+
+	f := o.start()
+	for _, message := range []string{"slot replaced", "queued the undelivered rows"} {
+		if record := f.waitLog(message); record["forwarder"] == nil {
+			t.Errorf("the record does not name the forwarder: %v", record)
+		}
+	}
+}
+
 func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
