@@ -34,8 +34,9 @@ func (m *Monitor) DocumentWithActivity(after int64) Document {
 	d := m.Document()
 	local := d.Process.Forwarder
 
-	// Events is an array of fixed size, which is not full until enough events have been published.
-	isUnused := func(event reporting.Event) bool { return event.StoredAt.IsZero() }
+	// Events is an array of fixed size, which is not full until enough events have been published. Those of a
+	// former leader are no longer the most recent ones.
+	isUnused := func(event reporting.Event) bool { return event.StoredAt.IsZero() || local.State == reporting.Standby }
 
 	// The page expects JSON arrays, so none of these slices may be nil.
 	d.Activity = &Activity{

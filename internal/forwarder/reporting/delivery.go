@@ -199,6 +199,7 @@ func (s *Status) addPublished(stored []Sent, ackedAt time.Time) {
 		e := stored[len(stored)-1-i]
 		recent[i] = Event{
 			EventID:      e.Message.EventID,
+			Aggregate:    aggregateOf(e.Event),
 			Subject:      e.Message.Subject,
 			StoredAt:     ackedAt,
 			Bytes:        len(e.Message.Body()),

@@ -186,6 +186,7 @@ type Counters struct {
 // Event is a published event, without its payload.
 type Event struct {
 	EventID      string    `json:"event_id"`
+	Aggregate    string    `json:"aggregate"`
 	Subject      string    `json:"subject"`
 	StoredAt     time.Time `json:"stored_at"`
 	Bytes        int       `json:"bytes"`

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
@@ -66,7 +67,7 @@ func TestPageExplainsEachState(t *testing.T) {
 		f.waitHistory(30)
 	}
 	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`,
-		"1 standby is ready", "changed", `Last (\d+ seconds|\d minutes)`)
+		"1 standby is ready", "changed", `data-field="aggregate" title="order/`, `Last (\d+ seconds|\d minutes)`)
 	standby.expectPage("standby", ready, `Standing by\. \S+ is delivering\.`, "standby, serves this page")
 
 	load.end()
@@ -87,7 +88,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	o.bypassProxies()
 
 	postgres.Cut()
-	f.expectPage("postgres-unreachable", notReady, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
+	f.expectPage("postgres-unreachable", notReady, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready", ">p99<")
 	postgres.Resume()
 	f.waitReady()
 
@@ -99,6 +100,51 @@ func TestPageExplainsEachState(t *testing.T) {
 
 	nats.Resume()
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")
+}
+
+func TestOnlyTheLeadersPageListsRecentEvents(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	_, nats := o.useProxies()
+	f := o.startStreaming()
+	o.bypassProxies()
+	successor := o.startStandby()
+
+	waitAggregates := func(want ...string) {
+		t.Helper()
+
+		testenv.Eventually(t, testenv.Timeout, func() error {
+			var activity status.Activity
+
+			_, body := f.get("/status?after=0")
+			if err := json.Unmarshal([]byte(body), &activity); err != nil {
+				return err
+			}
+
+			var got []string
+			for _, event := range activity.Events {
+				got = append(got, event.Aggregate)
+			}
+
+			if !slices.Equal(got, want) {
+				return fmt.Errorf("the recent events have the aggregates %q, want %q", got, want)
+			}
+
+			return nil
+		})
+	}
+
+	o.insert("42", 1)
+	waitAggregates("order/42")
+
+	nats.Cut()
+	successor.waitState("streaming")
+	nats.Heal()
+	f.waitState("standby")
+
+	waitAggregates()
 }
 
 func TestPageExplainsAStallAndAnIncident(t *testing.T) {

@@ -37,6 +37,11 @@ const figures = {
         { value: formatSeconds(p99), unit: "p99" },
       ];
     },
+    // The units are the legend of the two lines, which remain visible while no events are published.
+    idleCaption: [
+      { value: "–", unit: "p50" },
+      { value: "–", unit: "p99" },
+    ],
     formatTick: formatSeconds,
     scale: {
       distr: 3, // Logarithmic.
@@ -124,10 +129,10 @@ function renderCaptions() {
     setText(byId("plots-at"), "at " + formatTimeOfDay(samples.time[hoveredIndex] * 1000));
   }
 
-  for (const [id, { columns, caption }] of Object.entries(figures)) {
+  for (const [id, { columns, caption, idleCaption = [{ value: "–" }] }] of Object.entries(figures)) {
     const values = columns.map(captionValue);
     const isKnown = values.some((value) => value != null);
-    fillList(byId(id).querySelector("b"), "number-row", isKnown ? caption(values) : [{ value: "–" }]);
+    fillList(byId(id).querySelector("b"), "number-row", isKnown ? caption(values) : idleCaption);
 
     const isEmpty = columns.every((name) => samples[name].every((value) => value == null));
     byId(id).querySelector(".plot").dataset.none = isEmpty ? emptyText : "";
