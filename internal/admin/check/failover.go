@@ -15,7 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// checkFailover reports whether the slot would survive the promotion of a standby server.
+// checkFailover reports whether the slot would survive the promotion of a standby server, and whether that server
+// would have the rows of all published events.
 //
 // The slot survives only if that server has a copy of it. PostgreSQL 17 can synchronize one; before
 // that, a program such as Patroni has to. So checkFailover connects to each host of --database-url.
@@ -59,6 +60,10 @@ func (c *fullCheck) checkFailover(ctx context.Context, leader ledger.LeaderRepor
 const (
 	fixKeepRecovery = "start the forwarders without --recover=false, so that they replace the slot after a failover"
 	fixListHosts    = "list every host in --database-url, as in postgres://app@db1,db2/app"
+	fixKeepWaiting  = "start the forwarders without --wait-for-standby=false"
+
+	fixReplicateSynchronously = "decide whether commits should wait for a standby server; if so, " +
+		"name it in synchronous_standby_names (docs/guides/high-availability.md#synchronous-replication)"
 )
 
 // topology is the primary and the other hosts of the URL, as far as they concern one slot.
@@ -112,6 +117,7 @@ func (fs *report) checkTopology(t topology) {
 	}
 
 	fs.checkUnlistedStandbys(t)
+	fs.checkEventsWait(t)
 	fs.checkSynchronizedStandbySlots(t)
 
 	// If Patroni leaves the slot alone on a standby server, it has been told about it.
@@ -225,8 +231,7 @@ func (t topology) predatesPromotion(info *slot.Info) bool {
 func (fs *report) checkUnlistedStandbys(t topology) {
 	const observed = "a standby server seems to be missing from --database-url"
 
-	// A disconnected standby server may still have a slot.
-	known := max(t.primary.Standbys, len(t.primary.PhysicalSlots))
+	known := t.standbysKnownToPrimary()
 
 	switch {
 	case known == 0 && len(t.standbys) == 0:
@@ -245,28 +250,55 @@ func (fs *report) checkUnlistedStandbys(t topology) {
 	}
 }
 
-// checkSynchronizedStandbySlots reports whether a failover slot waits for the standby servers.
+// standbysKnownToPrimary also counts a disconnected standby server, if it has a slot.
+func (t topology) standbysKnownToPrimary() int {
+	return max(t.primary.Standbys, len(t.primary.PhysicalSlots))
+}
+
+// checkEventsWait warns if there is a standby server, and an event can be published before any has its commit.
+func (fs *report) checkEventsWait(t topology) {
+	hasListedStandby := slices.ContainsFunc(t.standbys, func(host standby) bool { return host.InRecovery })
+	if !hasListedStandby && t.standbysKnownToPrimary() == 0 {
+		return
+	}
+
+	forwarderWaits := t.isSynchronous && !t.leader.DisableStandbyWait
+	slotWaits := t.isFailoverSlot() && len(t.primary.SynchronizedStandbySlots) > 0
+
+	if forwarderWaits || slotWaits {
+		return
+	}
+
+	fix := fixReplicateSynchronously
+
+	switch {
+	case t.isSynchronous:
+		fix = fixKeepWaiting
+	case t.isFailoverSlot() && len(t.primary.ActivePhysicalSlots) > 0:
+		fix = t.synchronizedStandbySlotsFix()
+	}
+
+	fs.Warn(fault.CodeFailoverAhead, fix,
+		"events do not wait for any standby server: a failover can undo transactions whose events are already published")
+}
+
+// checkSynchronizedStandbySlots reports a failover slot that waits for a standby server which is not connected.
 func (fs *report) checkSynchronizedStandbySlots(t topology) {
 	if !t.isFailoverSlot() {
 		return
 	}
 
-	active := t.primary.ActivePhysicalSlots
-	fix := rules.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(strings.Join(active, ", ")))
-
-	forwarderWaits := t.isSynchronous && !t.leader.DisableStandbyWait
-	eventsWait := forwarderWaits || len(t.primary.SynchronizedStandbySlots) > 0
-
-	if !eventsWait && len(active) > 0 {
-		fs.Warn(fault.CodeFailoverAhead, fix,
-			"synchronized_standby_slots is not set, so a failover can lose rows whose events are already published; "+
-				"setting it makes delivery wait for the standby servers")
-	}
-
 	for _, name := range t.primary.SynchronizedStandbySlots {
-		if !slices.Contains(active, name) {
-			fs.Fail(fault.CodeFailoverBlocked, fix,
+		if !slices.Contains(t.primary.ActivePhysicalSlots, name) {
+			fs.Fail(fault.CodeFailoverBlocked, t.synchronizedStandbySlotsFix(),
 				"synchronized_standby_slots names %s, which no standby server is using: delivery waits for it", name)
 		}
 	}
+}
+
+// synchronizedStandbySlotsFix makes a failover slot wait for the physical slots that are in use.
+func (t topology) synchronizedStandbySlotsFix() string {
+	names := strings.Join(t.primary.ActivePhysicalSlots, ", ")
+
+	return rules.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(names))
 }

@@ -21,6 +21,7 @@ func synchronizedPair() topology {
 
 	host := standby{address: "db2:5432", slot: newSlot()}
 	host.slot.Synced = new(true)
+	host.InRecovery = true
 	host.SyncReplicationSlots = true
 	host.HotStandbyFeedback = true
 	host.PrimarySlotName = "db2"
@@ -43,6 +44,7 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 
 	var (
 		before17  change = func(t *topology) { t.slot.Failover = nil }
+		sync      change = func(t *topology) { t.isSynchronous = true }
 		patroni   change = func(t *topology) { t.primary.HasPatroni = true }
 		unlisted  change = func(t *topology) { t.standbys = nil }
 		noCopy    change = func(t *topology) { t.standbys[0].slot = nil }
@@ -98,36 +100,41 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 			want:    []fault.Code{fault.CodeFailoverOK, fault.CodeFailoverAhead},
 		},
 		"forwarder waits instead": {
-			changes: []change{
-				func(t *topology) { t.primary.SynchronizedStandbySlots = nil },
-				func(t *topology) { t.isSynchronous = true },
-			},
-			want: []fault.Code{fault.CodeFailoverOK},
+			changes: []change{sync, func(t *topology) { t.primary.SynchronizedStandbySlots = nil }},
+			want:    []fault.Code{fault.CodeFailoverOK},
+		},
+		"forwarder is told not to wait": {
+			changes: []change{before17, sync, func(t *topology) { t.leader.DisableStandbyWait = true }},
+			want:    []fault.Code{fault.CodeFailoverOK, fault.CodeFailoverAhead},
+		},
+		"only the URL has the standby": {
+			changes: []change{func(t *topology) { t.primary = catalog.FailoverState{} }},
+			want:    []fault.Code{fault.CodeFailoverOK, fault.CodeFailoverAhead},
 		},
 		"slot waits for a stopped standby": {
 			changes: []change{func(t *topology) { t.primary.ActivePhysicalSlots = nil }},
 			want:    []fault.Code{fault.CodeFailoverOK, fault.CodeFailoverBlocked},
 		},
 		"default Patroni": {
-			changes: []change{before17, patroni, noCopy, func(t *topology) { t.leader.DisableRecovery = true }},
+			changes: []change{before17, sync, patroni, noCopy, func(t *topology) { t.leader.DisableRecovery = true }},
 			want:    []fault.Code{fault.CodeFailoverLosesSlot, fault.CodeFailoverPatroni},
 			fix:     "without --recover=false",
 		},
 		"Patroni behind HAProxy": {
-			changes: []change{before17, patroni, unlisted},
+			changes: []change{before17, sync, patroni, unlisted},
 			want:    []fault.Code{fault.CodeFailoverUnknown, fault.CodeFailoverPatroni},
 		},
 		"Patroni copies the slot": {
-			changes: []change{before17, patroni},
+			changes: []change{before17, sync, patroni},
 			want:    []fault.Code{fault.CodeFailoverOK},
 		},
 		"copy left on the former primary": {
-			changes: []change{before17, patroni, oldCopy},
+			changes: []change{before17, sync, patroni, oldCopy},
 			want:    []fault.Code{fault.CodeFailoverStaleSlot},
 			fix:     "pg_drop_replication_slot",
 		},
 		"no forwarder since the failover": {
-			changes: []change{before17, patroni, oldCopy, oldSource},
+			changes: []change{before17, sync, patroni, oldCopy, oldSource},
 			want:    []fault.Code{fault.CodeFailoverOK},
 		},
 	}

@@ -108,8 +108,44 @@ func (fs *report) checkStreamRisks(ctx context.Context, nats *stream.Client, inf
 
 	fs.checkStreamLimits(info, maxBytesFlag)
 	fs.checkUndetectableLoss(info)
+	fs.checkCurrentReplicas(ctx, nats, info)
 	fs.checkRepublish(ctx, nats, info)
 	fs.checkConsumers(ctx, nats, info, maxBytesFlag)
+}
+
+// A follower of a busy stream is often behind for a moment, so it gets several chances to be current.
+const (
+	replicaReadings     = 10
+	replicaPollInterval = 200 * time.Millisecond
+)
+
+// checkCurrentReplicas warns if a replica of the stream is down or stays behind.
+func (fs *report) checkCurrentReplicas(ctx context.Context, nats *stream.Client, info sink.StreamStatus) {
+	followers := info.CurrentFollowers
+
+	for range replicaReadings {
+		if followers+1 >= info.Replicas {
+			return
+		}
+
+		select {
+		case <-time.After(replicaPollInterval):
+		case <-ctx.Done():
+			return
+		}
+
+		latest, err := nats.StreamStatus(ctx, info.Name)
+		if err != nil {
+			break // The earlier readings stand.
+		}
+
+		followers = max(followers, latest.CurrentFollowers)
+	}
+
+	if current := followers + 1; current < info.Replicas {
+		fs.Warn(fault.CodeStreamReplicas, "start the servers of the NATS cluster that are down, or wait until they have caught up",
+			"only %d of the %d replicas of stream %s are current: delivery stops without a majority", current, info.Replicas, info.Name)
+	}
 }
 
 // mappedToken matches a token of a destination that stands for a part of the original subject.

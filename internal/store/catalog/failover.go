@@ -12,10 +12,11 @@ import (
 type FailoverState struct {
 	InRecovery bool
 
-	// Standbys is the number of physical replication connections to this server.
+	// Standbys is the number of standby servers that are connected to this server.
 	Standbys int
 
-	// PhysicalSlots lists all physical slots, and ActivePhysicalSlots those that are in use.
+	// PhysicalSlots lists the physical slots that are not in use by a backup tool. ActivePhysicalSlots lists
+	// those that are in use by any program.
 	PhysicalSlots       []string
 	ActivePhysicalSlots []string
 
@@ -31,13 +32,23 @@ type FailoverState struct {
 	PrimarySlotName      string
 }
 
-// failoverStateSQL recognizes a physical WAL sender by its lack of a database.
+// failoverStateSQL recognizes a physical WAL sender by its lack of a database. A backup tool takes a base backup, or
+// writes WAL without replaying it. A role without pg_read_all_stats sees neither, and has only the tool's name.
 const failoverStateSQL = `
+	WITH standby AS (
+		SELECT pid
+		FROM pg_stat_replication sender
+		JOIN pg_stat_activity USING (pid)
+		WHERE datid IS NULL
+		  AND sender.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
+		  AND sender.state IS DISTINCT FROM 'backup'
+		  AND (write_lsn IS NULL OR replay_lsn IS NOT NULL)
+	)
 	SELECT pg_is_in_recovery() AS in_recovery,
-	       (SELECT count(*) FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL) AS standbys,
+	       (SELECT count(*) FROM standby) AS standbys,
 	       ARRAY(SELECT slot_name::text
 	             FROM pg_replication_slots
-	             WHERE slot_type = 'physical' AND NOT temporary
+	             WHERE slot_type = 'physical' AND NOT temporary AND (NOT active OR active_pid IN (SELECT pid FROM standby))
 	             ORDER BY 1) AS physical_slots,
 	       ARRAY(SELECT slot_name::text
 	             FROM pg_replication_slots

@@ -2,7 +2,10 @@ package e2e
 
 import (
 	"fmt"
+	"path/filepath"
 	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
@@ -52,10 +55,11 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 
 	if p.primary.Major() >= 17 {
 		p.waitFinding("failover-ok")
-		p.waitFinding("failover-ahead")
 	} else {
 		p.waitFinding("failover-loses-slot")
 	}
+
+	p.waitFinding("failover-ahead")
 
 	// The former primary becomes a standby server, and keeps its slot.
 	stopServer(t, p.primary, devstack.StopFast)
@@ -75,6 +79,67 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	if finding, found := p.findings("check")["failover-stale-slot"]; found {
 		t.Errorf("after its fix: %v", finding)
 	}
+}
+
+func (o *outbox) expectNoFinding(code string) {
+	o.tb.Helper()
+
+	if finding, found := o.findings("check")[code]; found {
+		o.tb.Errorf("unexpected finding: %v", finding)
+	}
+}
+
+// The URL lists neither standby server, and neither has a slot.
+func TestCheckWarnsUnlessEventsWaitForAStandby(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	s := newSynchronous(t, "a", "replica")
+	expectWarning(t, s.findings("check"), "failover-ahead", "#synchronous-replication)")
+
+	s.require("a")
+	s.expectNoFinding("failover-ahead")
+
+	s.startStreaming("--wait-for-standby=false")
+	expectContains(t, s.waitFinding("failover-ahead").Fix, "without --wait-for-standby=false")
+}
+
+func TestBackupsAreNoStandbyServers(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const backupsSQL = "SELECT count(*)::text FROM pg_stat_replication WHERE state = 'backup' OR write_lsn IS NOT NULL AND application_name = 'archiver'"
+
+	s := newSynchronous(t)
+	s.exec("SELECT pg_create_physical_replication_slot('archiver', true)")
+
+	tool := func(name string) string { return s.primary.Command(t.Context(), name).Path }
+	url := s.primary.URL("postgres")
+
+	testenv.Run(t, tool("pg_receivewal"), "-d", url+"&application_name=archiver", "-D", t.TempDir(), "--slot=archiver", "--synchronous")
+	testenv.Run(t, tool("pg_basebackup"), "-d", url, "-D", filepath.Join(t.TempDir(), "backup"), "--checkpoint=fast", "--max-rate=32k")
+	s.expectValue("2", backupsSQL)
+
+	s.startStreaming()
+	s.expectNoFinding("failover-ahead")
+}
+
+func TestCheckWarnsOfAReplicaThatIsDown(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	c := newNATSCluster(t, func(*jetstream.StreamConfig) {})
+	leader := c.leader()
+	c.expectNoFinding("stream-replicas")
+
+	for _, server := range c.servers {
+		if server != leader {
+			server.Stop()
+			break
+		}
+	}
+
+	expectContains(t, c.waitFinding("stream-replicas").Message, "2 of the 3 replicas")
 }
 
 func TestWidenedColumnNeedsNoMigration(t *testing.T) {
