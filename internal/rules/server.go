@@ -44,3 +44,15 @@ func FreeSlots(inst *catalog.Installation, limits catalog.ReplicationLimits) Fin
 
 	return fs
 }
+
+// SlotWALLimit warns if a slot may retain any amount of WAL.
+func SlotWALLimit(server catalog.Server, limits catalog.ReplicationLimits) Findings {
+	var fs Findings
+
+	if !limits.LimitsSlotWAL {
+		fs.Warn(fault.CodeServerWALLimit, SettingHint(server, "max_slot_wal_keep_size", "'50GB'"),
+			"max_slot_wal_keep_size is not set: a long outage of NATS or the forwarder fills PostgreSQL's disk")
+	}
+
+	return fs
+}

@@ -33,10 +33,7 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 			"%d WAL senders are free: a restarted forwarder may have to wait", limits.FreeSenders)
 	}
 
-	if !limits.LimitsSlotWAL {
-		fs.Warn(fault.CodeServerWALLimit, rules.SettingHint(server, "max_slot_wal_keep_size", "'50GB'"),
-			"max_slot_wal_keep_size is not set: a long outage of NATS or the forwarder fills PostgreSQL's disk")
-	}
+	fs.Append(rules.SlotWALLimit(server, limits)...)
 
 	if limits.IdleSlotTimeout != "" {
 		fs.Warn(fault.CodeServerIdleTimeout, rules.SettingHint(server, "idle_replication_slot_timeout", "0"),

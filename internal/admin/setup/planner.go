@@ -104,7 +104,23 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		return nil, err
 	}
 
-	return p, nil
+	return p, p.warnIfWALIsUnlimited(ctx)
+}
+
+// warnIfWALIsUnlimited adds its warning only to a plan that can be applied, so that it does not distract from a failure.
+func (p *Planner) warnIfWALIsUnlimited(ctx context.Context) error {
+	if len(p.Plan.Findings.Failures()) > 0 {
+		return nil
+	}
+
+	limits, err := catalog.ReadReplicationLimits(ctx, p.conn)
+	if err != nil {
+		return err
+	}
+
+	p.Plan.Findings = slices.Concat(rules.SlotWALLimit(p.Plan.Server, limits), p.Plan.Findings).For(rules.Setup)
+
+	return nil
 }
 
 // findObstacles returns the problems that the system catalogs and NATS reveal, such as a missing

@@ -87,6 +87,20 @@ func TestFirstSetupSaysHowManySlotsItNeeds(t *testing.T) {
 	}
 }
 
+func TestSetupWarnsIfWALIsUnlimited(t *testing.T) {
+	t.Parallel()
+
+	limited := testenv.CopyPostgres(t, map[string]string{"max_slot_wal_keep_size": "1GB"})
+
+	for server, want := range map[*testenv.Cluster]bool{testenv.Postgres(t): true, limited: false} {
+		warnings := setuptest.Empty(t, server).Plan().Plan.Findings.Warnings()
+
+		if warnings.Has(fault.CodeServerWALLimit) != want {
+			t.Errorf("got %v, want a warning: %t", warnings, want)
+		}
+	}
+}
+
 func TestSlotTimeoutNamesTheBlockingTransaction(t *testing.T) {
 	o := setuptest.New(t)
 	o.Exec("SELECT pg_drop_replication_slot('{name}')")
