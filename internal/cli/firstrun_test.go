@@ -271,3 +271,18 @@ func TestSecondStartOnAHostBecomesAStandby(t *testing.T) {
 	_, stderr := env.run(t, 3, "start", "--http", defaultAddress)
 	expectContains(t, stderr, "address already in use")
 }
+
+func TestFirstSlotIsLeftToTheForwarder(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup", "--no-slot")
+
+	for _, command := range []string{"status", "check"} {
+		stdout, stderr := env.run(t, 3, command)
+
+		expectContains(t, hintOf(t, stderr), "outbox-cdc start")
+		expectHidden(t, stdout, "recover")
+	}
+}

@@ -81,7 +81,7 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 		retryFlags string
 	}{
 		{name: "nothing set up", empty: true, command: "check", want: "outbox-cdc setup"},
-		{name: "slot dropped", sql: []string{"SELECT pg_drop_replication_slot('{name}')"}, command: "check", want: "outbox-cdc recover"},
+		{name: "slot dropped", sql: []string{"SELECT pg_drop_replication_slot('{name}')"}, command: "verify", want: "outbox-cdc recover"},
 		{name: "unlogged table", sql: []string{"ALTER PUBLICATION {name} DROP TABLE " + table, "ALTER TABLE " + table + " SET UNLOGGED"}, command: "check", want: "SET LOGGED"},
 		{name: "own publication", sql: []string{"ALTER PUBLICATION {name} SET (publish = 'delete')"}, command: "check", want: "SET (publish = 'insert')"},
 		{

@@ -85,6 +85,13 @@ var remedies = map[string]remedy{
 	},
 	"dropped slot": {
 		sql:   []string{insertSQL, "SELECT pg_drop_replication_slot('{name}')"},
+		steps: []step{{"check", "outbox-cdc start.*"}},
+	},
+	"dropped slot without recovery": {
+		provoke: func(t *testing.T, env environment) {
+			stop(env.startStreaming(t, "--recover=false"))
+			env.run(t, 0, "slot", "drop", "--yes")
+		},
 		steps: []step{{"check", "outbox-cdc recover.*"}},
 	},
 	"slot without failover": {
@@ -224,7 +231,7 @@ var remedies = map[string]remedy{
 	},
 	"dropped publication": {
 		sql:   []string{"DROP PUBLICATION {name}", insertSQL},
-		steps: []step{{"check", "outbox-cdc publication create.*"}, {"check", "outbox-cdc recover.*"}},
+		steps: []step{{"check", "outbox-cdc publication create.*"}, {"check", "outbox-cdc start.*"}},
 	},
 	"unpublished inserts": {
 		sql:   []string{"ALTER PUBLICATION {name} SET (publish = 'delete')", insertSQL},

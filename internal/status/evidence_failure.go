@@ -140,6 +140,14 @@ func (e *evidence) receiptFailure() string {
 	return ""
 }
 
+// isNewSlotAutomatic reports whether a forwarder would resume delivery with a new slot. A restored database and a
+// recreated stream need the recover command anyway, which also replaces the slot.
+func (e *evidence) isNewSlotAutomatic() bool {
+	needsOperator := e.IsIdentityRefused || e.Continuity.Outcome == ledger.Recreated
+
+	return !needsOperator && !e.storedReport().DisableRecovery
+}
+
 // needsForwarderBeforeRecover reports whether the next step for a slot that cannot be decoded is to start a
 // forwarder, which publishes the events before the failure. That would not help if a forwarder is running,
 // or if the last forwarder has failed with the same code. Nor would it with a recreated stream, where a

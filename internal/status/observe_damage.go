@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -87,4 +88,19 @@ func (o *Observer) fillBlocker(ctx context.Context, s *Snapshot) {
 
 		return nil
 	})
+}
+
+// fillIdentity sets s.IsIdentityRefused. A forwarder that refuses the database before it holds a slot leaves no report.
+func (o *Observer) fillIdentity(ctx context.Context, s *Snapshot) {
+	if s.NATSErr != nil || !s.Continuity.Stream.Exists {
+		return
+	}
+
+	err := o.query(ctx, func(ctx context.Context, conn *pg.Conn) error {
+		identity := reconcile.IdentityOptions{RefuseNewCluster: true}
+
+		return reconcile.CheckIdentity(ctx, conn, o.client.Reader(o.Outbox.Stream), o.Outbox, identity)
+	})
+
+	s.IsIdentityRefused = fault.Is(err, fault.CodeOlderCopy) || fault.Is(err, fault.CodeOtherSystem)
 }

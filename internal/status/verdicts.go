@@ -96,6 +96,11 @@ func failingVerdict(e *evidence) *Verdict {
 		v.Detail += " Delivery resumes when PostgreSQL is reachable again."
 		v.Next = probe("pg_isready -h "+host+" -p "+port, failure)
 
+	case code.NeedsNewSlot() && e.isNewSlotAutomatic():
+		v.Headline = describeUnusableSlot(code)
+		v.Detail += " A forwarder creates a new slot automatically, and publishes the waiting rows from the table."
+		v.Next = startForwarderStep(e)
+
 	case slot.IsUnreadable(failure) && e.needsForwarderBeforeRecover(code):
 		v.Detail += " The slot is replaced only after a leader has published the events before the failure."
 		v.Next = &NextStep{
@@ -108,16 +113,9 @@ func failingVerdict(e *evidence) *Verdict {
 		v.Next.Text = "If the error persists, replace the slot:"
 
 	case code.NeedsNewSlot():
-		v.Headline = notDelivering + " The slot is lost."
-		if code == fault.CodeSlotMissing {
-			v.Headline = notDelivering + " The slot is missing."
-		}
-
+		v.Headline = describeUnusableSlot(code)
 		v.Detail += " Undelivered events can be recovered only if their rows are still in the table."
-		v.Next = &NextStep{
-			Text:    "A running forwarder replaces the slot automatically, unless it has --recover=false. To replace it now:",
-			Command: e.Outbox.Command("recover"),
-		}
+		v.Next = &NextStep{Text: "Replace the slot:", Command: e.Outbox.Command("recover")}
 	}
 
 	return v
@@ -137,6 +135,18 @@ func (v *Verdict) nameBlocker(blocker *reconcile.Blocker) {
 	if blocker.Fix != "" {
 		v.Next = &NextStep{Text: "The repair waits until that has ended:", Command: blocker.Fix}
 	}
+}
+
+func describeUnusableSlot(code fault.Code) string {
+	if code == fault.CodeSlotMissing {
+		return notDelivering + " The slot is missing."
+	}
+
+	return notDelivering + " The slot is lost."
+}
+
+func startForwarderStep(e *evidence) *NextStep {
+	return &NextStep{Text: "If a forwarder is running, check its log. Otherwise, start one:", Command: e.Outbox.Command("start")}
 }
 
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a
@@ -251,7 +261,7 @@ func noForwarderVerdict(e *evidence) *Verdict {
 		Headline: sentences(reason, describeBacklog(e)),
 		Since:    e.outageSince(),
 		Detail:   detail,
-		Next:     &NextStep{Text: "If a forwarder is running, check its log. Otherwise, start one:", Command: e.Outbox.Command("start")},
+		Next:     startForwarderStep(e),
 		reason:   reason,
 	}
 }

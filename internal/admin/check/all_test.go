@@ -123,7 +123,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			sql:   []string{dropSlotSQL},
 			level: rules.LevelFail,
 			code:  fault.CodeSlotMissing,
-			fix:   "outbox-cdc recover",
+			fix:   "outbox-cdc start",
 		},
 		{
 			name:       "row filter",

@@ -7,6 +7,7 @@ import (
 
 	"github.com/jackc/pgerrcode"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
@@ -25,6 +26,19 @@ func (c *fullCheck) checkSlot(ctx context.Context) {
 	c.findings.checkDecoding(ctx, c.conn, c.inst)
 	c.findings.checkSlotHeadroom(c.inst)
 	c.addError(c.checkSlotHolder(ctx), fixPostgres)
+
+	if c.Outbox.Lifecycle == definition.Stored && !c.readLastLeader(ctx).DisableRecovery {
+		c.findings.leaveNewSlotToForwarder(c.Outbox)
+	}
+}
+
+// leaveNewSlotToForwarder changes the fix of each finding that a new slot resolves.
+func (fs *report) leaveNewSlotToForwarder(outbox definition.Outbox) {
+	for i, finding := range fs.Findings {
+		if finding.Code.NeedsNewSlot() {
+			fs.Findings[i].Fix = outbox.Command("start") + " # unless a forwarder is running; it creates a new slot automatically"
+		}
+	}
 }
 
 // checkSlotHolder reports another program that is reading the slot, such as the connector that had it before.

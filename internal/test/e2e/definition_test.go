@@ -134,7 +134,7 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	b.dropSlot()
 
 	p := empty.runBare("status", "--json")
-	expectError(t, p, exitOperator, b.slot, "outbox-cdc recover --slot "+b.slot)
+	expectError(t, p, exitOperator, b.slot, "outbox-cdc start --slot "+b.slot)
 
 	var list struct{ Outboxes []statusReport }
 	if err := json.Unmarshal([]byte(p.Stdout()), &list); err != nil || len(list.Outboxes) != 2 {

@@ -125,8 +125,10 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	o.exec("DROP PUBLICATION " + o.slot)
 	o.insert("a", 3)
 
-	for _, command := range []string{"setup", "check", "status"} {
-		expectError(t, o.run(command), exitOperator, "older than its publication", "outbox-cdc recover")
+	expectError(t, o.run("setup"), exitOperator, "older than its publication", "outbox-cdc recover")
+
+	for _, command := range []string{"check", "status"} {
+		expectError(t, o.run(command), exitOperator, "older than its publication", "outbox-cdc start")
 	}
 	o.start("--recover=false").expectFailed("publication", "outbox-cdc recover")
 
@@ -164,7 +166,7 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	})
 
 	check := o.run("check", "--json")
-	expectError(t, check, exitOperator, reason, "outbox-cdc recover")
+	expectError(t, check, exitOperator, reason, "outbox-cdc start")
 	if strings.Contains(check.Stdout(), "server-idle-timeout") != hasIdleTimeout {
 		t.Errorf("check: %s", check.Stdout())
 	}

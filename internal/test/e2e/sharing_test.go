@@ -151,7 +151,7 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	// Another team's outbox is independent, and its hints lead to its own schema.
 	team := o.sibling(inTable("other"), func(o *outbox) { o.flags = []string{"--state-schema", "team"} })
 	team.dropSlot()
-	expectError(t, team.run("status"), exitOperator, "does not exist", "recover --slot "+team.slot+" --state-schema team$")
+	expectError(t, team.run("status"), exitOperator, "does not exist", "start --slot "+team.slot+" --state-schema team$")
 	expectError(t, o.unnamed().runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
 }
 

@@ -216,7 +216,9 @@ func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
 
 	failed := o.start("--recover=false")
 	failed.WaitLine(`"hint":"outbox-cdc recover`, 2*testenv.Timeout)
-	expectError(t, o.run("check"), exitOperator, "slot", "outbox-cdc recover")
+
+	// If the server has invalidated the slot, that forwarder has never led, and check does not know of its flag.
+	expectError(t, o.run("check"), exitOperator, "slot", "outbox-cdc (recover|start)")
 
 	// If this process is still retrying, it competes with the next one for the new slot.
 	failed.Kill()
