@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
@@ -61,7 +62,12 @@ func Deliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) e
 		return err
 	}
 
-	return cmp.Or(WithoutSlot(inst).For(Repair).Fault(), Slot(inst).Fault())
+	err = cmp.Or(WithoutSlot(inst).For(Repair).Fault(), Slot(inst).Fault())
+	if fault.NeedsNewSlot(err) {
+		return explainMissingStandby(ctx, conn, err)
+	}
+
+	return err
 }
 
 // Recoverable is like [Deliverable], but accepts a slot that the recover command would create or replace.

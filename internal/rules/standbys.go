@@ -1,6 +1,8 @@
 package rules
 
 import (
+	"context"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -58,4 +60,20 @@ func StandbysConnected(standbys slot.Standbys) Findings {
 	}
 
 	return fs
+}
+
+// explainMissingStandby adds to the error of an unusable slot that a synchronous standby server is missing, if so.
+// The recover command would not help then, because a new slot has to wait for the commits that wait for that server.
+func explainMissingStandby(ctx context.Context, conn *pg.Conn, slotErr error) error {
+	standbys, err := slot.ReadStandbys(ctx, conn)
+	if err != nil {
+		return slotErr
+	}
+
+	missing := StandbysConnected(standbys).Fault()
+	if missing == nil {
+		return slotErr
+	}
+
+	return fault.NewOperator(fault.Classify(slotErr).Code, slotErr.Error()+", and "+missing.Error(), RestoreStandbyHint, nil)
 }

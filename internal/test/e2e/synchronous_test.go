@@ -267,6 +267,7 @@ func TestNewSlotWaitsForTheSynchronousStandby(t *testing.T) {
 	f.waitLog("waiting for a synchronous standby")
 	s.waitVerdict("waiting-for-standby", 1)
 	expectError(t, s.run("drill"), exitOperator, "too few standby servers", "pg_stat_replication")
+	expectError(t, s.run("verify"), exitOperator, "too few standby servers", "pg_stat_replication")
 	expectError(t, s.run("wait", "--timeout", "6s"), exitFailed, "waiting for a synchronous standby", "pg_stat_replication")
 
 	s.require("")
