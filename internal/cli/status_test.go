@@ -3,10 +3,12 @@ package cli_test
 import (
 	"encoding/json"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
@@ -37,4 +39,22 @@ func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
 	// No forwarder is running.
 	stdout, _ = env.run(t, 1, "status", "--json")
 	expectContains(t, stdout, `"incidents": []`)
+}
+
+func TestStatusDescribesDamageOnce(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+	deleteMessage(t, env)
+
+	if stdout, _ := env.run(t, 3, "status"); strings.Count(stdout, "1 event missing") != 1 {
+		t.Errorf("want one description of the missing event:\n%s", stdout)
+	}
+
+	testenv.DeleteStream(t, testenv.JetStream(t, env["NATS_URL"]), env.stream())
+
+	stdout, _ := env.run(t, 3, "status")
+	expectContains(t, stdout, "every consumer receives them again")
 }

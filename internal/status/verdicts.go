@@ -22,6 +22,9 @@ import (
 const (
 	nextStepText  = "Next step:"
 	notDelivering = "Not delivering."
+
+	// The status command and the page both describe each item of damage after the verdict.
+	damageIsListed = "The affected events are listed below."
 )
 
 func inTransitionVerdict(e *evidence) *Verdict {
@@ -79,6 +82,10 @@ func failingVerdict(e *evidence) *Verdict {
 	case code == fault.CodeStreamRecreated:
 		v.Headline = notDelivering + " The stream was recreated."
 		v.Next.Text = "To publish its events again from the table:"
+
+		if len(e.StreamDamage) > 0 {
+			v.Detail = damageIsListed
+		}
 
 	case failure.IsElection():
 		v.Headline = sentences("JetStream is unavailable", describeBacklog(e))
@@ -224,11 +231,13 @@ func atRiskVerdict(e *evidence) *Verdict {
 		v.Headline = "The slot is about to be lost."
 	case fault.CodeMissing:
 		v.Headline = "Events are missing from the stream."
+		v.Detail = damageIsListed
 		v.Next.Text = "To publish them from the table:"
 	case fault.CodeIncident:
 		incident := e.damage().Incidents()[0]
 
 		v.Headline = "Events have been lost or orphaned."
+		v.Detail = damageIsListed
 		v.Since = incident.Since
 		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("accept " + incident.ID)}
 	case fault.CodeAuditFailing:

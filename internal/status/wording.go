@@ -105,9 +105,14 @@ func describeOldestDeadLetter(e *evidence) string {
 
 // describeEventSafety tells the operator whether undelivered events are safe.
 func describeEventSafety(e *evidence) string {
-	if risk := e.risk(); risk != nil && risk.Code != fault.CodeReceiptsFailing {
+	switch risk := e.risk(); {
+	case risk == nil, risk.Code == fault.CodeReceiptsFailing:
+	case risk.Code == fault.CodeMissing, risk.Code == fault.CodeIncident:
+		return "Some earlier events are missing, lost or orphaned. " + damageIsListed
+	default:
 		return sentences(risk.Error())
 	}
+
 	if capacity := orZero(orZero(e.Activity.Slot).SafeWALSize); capacity > 0 {
 		return "The slot retains new events, with capacity for another " + humanize.IBytes(uint64(capacity)) + " of WAL."
 	}
