@@ -627,3 +627,20 @@ func deleteStream(t *testing.T, env environment) {
 	testenv.DeleteStream(t, testenv.JetStream(t, env["NATS_URL"]), env.stream())
 	env.exec(t, insertSQL)
 }
+
+func TestHintOfANATSOutageUsesTheLogin(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	server := testenv.NATS(t, "authorization { user: forwarder, password: secret }")
+
+	env := newEnvironment(t)
+	env["NATS_URL"] = testenv.WithUser(t, server.URL(), "forwarder", "secret")
+	env.run(t, 0, "setup")
+
+	server.Stop()
+	_, stderr := env.run(t, 1, "status")
+
+	server.Start()
+	env.followHint(t, stderr)
+}

@@ -94,7 +94,7 @@ func failingVerdict(e *evidence) *Verdict {
 	case code == fault.CodeNATSUnreachable:
 		v.Headline = sentences("NATS is unreachable", describeBacklog(e))
 		v.Detail += " " + describeEventSafety(e) + " Delivery resumes, in order, when NATS is reachable again."
-		v.Next = probe("nats server check connection --server "+e.NATSAddress, failure)
+		v.Next = probe(e.Outbox.Command("check"), failure)
 
 	case code == fault.CodePostgresUnreachable:
 		host, port, _ := net.SplitHostPort(e.PostgresAddress) // The observer has joined them.

@@ -25,7 +25,7 @@ const requiredOperations = rules.Start | rules.Repair
 const (
 	fixPostgresConnection = "make sure that PostgreSQL is running and that --database-url is correct"
 	fixPostgres           = "look up the error in the PostgreSQL server's log"
-	fixNATSConnection     = "nats server check connection"
+	fixNATSConnection     = "make sure that nats-server is running and that --nats-url is correct"
 	fixJetStream          = "make sure that nats-server runs with JetStream enabled (-js), and that its cluster has a leader"
 	fixPublishing         = "repeat the check; if this persists, see the log of nats-server"
 )

@@ -96,7 +96,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	nats.Cut()
 	o.insertTx("backlog", 9000)
 	f.expectPage("nats-unreachable", notReady, `NATS is unreachable\. 9,000 events are waiting\.`,
-		"The slot retains new events", "nats server check")
+		"The slot retains new events", "outbox-cdc check")
 
 	nats.Resume()
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")

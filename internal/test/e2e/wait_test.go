@@ -32,7 +32,7 @@ func TestWaitGivesTheCauseOfTheVerdict(t *testing.T) {
 
 	_, nats := o.useProxies()
 	nats.Cut()
-	expectError(t, o.run("wait", "--timeout", "100ms"), exitFailed, "NATS is unreachable", "nats server check")
+	expectError(t, o.run("wait", "--timeout", "100ms"), exitFailed, "NATS is unreachable", "outbox-cdc check")
 }
 
 func TestTimeoutCoversTheWholeCommand(t *testing.T) {
