@@ -76,7 +76,7 @@ var tableShapes = map[string]tableShape{
 		columns: `id uuid {uuid}, aggregatetype varchar(255) DEFAULT 'order', aggregateid varchar(255) DEFAULT '7',
 			type varchar(255) DEFAULT 'placed', timestamp timestamp {time}, payload varchar(8000), tracingspancontext text`,
 		wantSubject: "outbox.order.placed",
-		want:        []string{`"aggregateId":"7"`, "--columns debezium", "--time-zone UTC"},
+		want:        []string{`"aggregateId":"7"`, "--columns debezium", "--time-zone 'Etc/UTC'"},
 	},
 	"Watermill SQL": {
 		table: "watermill_orders",
@@ -171,7 +171,7 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 			}
 
 			flags := env.suggestedFlags(t, "--table", shape.table)
-			flags = strings.Replace(flags, "<all|none>", "none", 1)
+			flags = strings.NewReplacer("<all|none>", "none", "<ZONE>", "Etc/UTC").Replace(flags)
 			env.shell(t, "setup "+flags).WaitExit(0, testenv.Timeout)
 
 			env.exec(t, shape.insertSQL("new"))
@@ -372,11 +372,13 @@ func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
 		expectContains(t, stderr, "requires --time-zone")
 	}
 
-	for column, flag := range map[string]string{"local": "--time-zone", "epoch": "--time-unit"} {
-		_, stderr := env.run(t, 3, "setup", "--update", "--columns", "event_id=id,occurred_at="+column)
-		expectContains(t, stderr, "requires "+flag)
-		env.followHint(t, stderr)
-	}
+	_, stderr := env.run(t, 3, "setup", "--update", "--columns", "event_id=id,occurred_at=local")
+	expectContains(t, stderr, "--time-zone '<ZONE>'")
+	env.followHint(t, strings.ReplaceAll(stderr, "<ZONE>", "Europe/Berlin"))
+
+	_, stderr = env.run(t, 3, "setup", "--update", "--columns", "event_id=id,occurred_at=epoch")
+	expectContains(t, stderr, "requires --time-unit")
+	env.followHint(t, stderr)
 }
 
 func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
@@ -479,7 +481,7 @@ func TestHintOfSinceMapsTheCreationTime(t *testing.T) {
 	env.run(t, 0, "prune", "--retention", "1h")
 
 	_, stderr := env.run(t, 3, "verify", "--since", "1h")
-	env.followHint(t, stderr)
+	env.followHint(t, strings.ReplaceAll(stderr, "<ZONE>", "UTC"))
 	env.run(t, 0, "verify", "--since", "1h")
 }
 

@@ -15,6 +15,10 @@ var CreationTimeNames = []string{
 	"insertedat", "timestamp", "publicationdate", "senttime", "added",
 }
 
+// UnknownTimeZone stands for the value of --time-zone in a hint. Only the producer knows in which zone it writes, so
+// the hinted command fails until the user has filled that in.
+const UnknownTimeZone = "<ZONE>"
+
 // ParseTimeZone parses the value of --time-zone.
 func ParseTimeZone(text string) (*time.Location, error) {
 	zone, err := time.LoadLocation(text)

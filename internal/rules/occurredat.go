@@ -88,7 +88,7 @@ func timeColumnCommand(outbox definition.Outbox, column, baseType string) string
 
 	switch format := outbox.Columns.Time; {
 	case baseType == catalog.TypeTimestamp && format.Zone == nil:
-		return command.With(definition.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
+		return command.With(definition.SettingTimeZone, definition.UnknownTimeZone).String() + " # fill in the zone in which the producer writes"
 	case baseType == catalog.TypeInteger:
 		return command.With(definition.SettingTimeUnit, "s").String()
 	case catalog.IsNumber(baseType) && format.Unit == 0:

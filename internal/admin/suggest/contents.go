@@ -90,7 +90,7 @@ func (s *suggester) choosePayloadType(ctx context.Context) error {
 }
 
 // chooseTimeFormat adds --time-zone if occurred_at is a timestamp without a zone, or --time-unit if it
-// is a number. Only the producer knows the right value, so a note asks the user to verify the guess.
+// is a number. The values suggest the unit, which a note asks the user to verify. The zone is left to the user.
 func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 	column := s.column(decode.FieldOccurredAt)
 	format := &s.Outbox.Columns.Time
@@ -99,10 +99,12 @@ func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 	case column == nil:
 
 	case column.BaseType == catalog.TypeTimestamp && format.Zone == nil:
+		// Any zone serves to check the rest of the suggestion.
 		format.Zone = time.UTC
-		s.Command = s.Command.With(definition.SettingTimeZone, format.Zone.String())
-		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC "+
-			"(now() uses the time zone of the producer's session)", pg.ReadableIdentifier(column.Name))
+
+		s.Command = s.Command.With(definition.SettingTimeZone, definition.UnknownTimeZone)
+		s.note("column %s has no time zone: replace %s with the zone in which the producer writes, such as UTC or Europe/Berlin "+
+			"(for now(), run SHOW timezone as the producer)", pg.ReadableIdentifier(column.Name), definition.UnknownTimeZone)
 
 	case catalog.IsNumber(column.BaseType) && format.Unit == 0:
 		ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
