@@ -65,20 +65,20 @@ func overlapHint(outbox definition.Outbox, subjects []string, other string) stri
 
 	switch {
 	case outbox.Lifecycle != definition.Proposed:
-		return ownSubjectHint(outbox)
+		return OwnSubjectHint(outbox)
 	case hasChosenSubjects && outbox.HasDefaultStream():
 		return outbox.FixCommand(definition.SettingStream, other) + " # or, for a stream of its own, with another --subject"
 	default:
-		return ownSubjectHint(outbox) + " # or, to serve the consumers of that stream, use --stream " + other + " and their --subject"
+		return OwnSubjectHint(outbox) + " # or, to serve the consumers of that stream, use --stream " + other + " and their --subject"
 	}
 }
 
-// ownSubjectHint tells the user to choose subjects that no other stream has. For an outbox that is not set
+// OwnSubjectHint tells the user to choose subjects that no other stream has. For an outbox that is not set
 // up yet, it suggests a template that begins with the name of the outbox's stream: for BILLING,
 // outbox.{event_type} becomes billing.{event_type}.
 //
 // Joining the other stream would work too, but would weaken the guarantees of the outbox that is there.
-func ownSubjectHint(outbox definition.Outbox) string {
+func OwnSubjectHint(outbox definition.Outbox) string {
 	prefix := strings.ToLower(outbox.Stream)
 	first, rest, _ := strings.Cut(outbox.Subject, ".")
 

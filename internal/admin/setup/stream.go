@@ -73,6 +73,10 @@ func (p *Planner) tryPlanStream(ctx context.Context, inst *catalog.Installation)
 		return plan, err
 	}
 
+	if err := p.withdrawUnusableStreams(ctx, findings); err != nil {
+		return plan, err
+	}
+
 	sharing, err := p.checkSharing(ctx, info)
 	if err != nil {
 		return streamPlan{findings: findings}, err

@@ -79,13 +79,3 @@ func (r *Reporter) SharesFailure(holderPID uint32, readLastReport func() ledger.
 
 	return isOwnReport || hasSameCause || last.State == string(Failed)
 }
-
-// ReplacesSlot reports whether a forwarder can be expected to create a missing slot, or to replace an unusable one,
-// given the last stored report. That is not so with --recover=false, or if the forwarder needs an operator for
-// another reason, as in a database that was restored from a backup.
-func ReplacesSlot(last ledger.LeaderReport) bool {
-	needsOperator := last.Reason != "" && last.State != string(Retrying)
-	isBlocked := needsOperator && !last.Code.NeedsNewSlot()
-
-	return !last.DisableRecovery && !isBlocked
-}

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
@@ -177,11 +178,15 @@ func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	orders.expectAll()
 
 	payments := newService()
-	expectError(t, payments.runBare("setup"), exitOperator, "another publisher", "share it with --stream OUTBOX")
+	expectError(t, payments.runBare("setup"), exitOperator, "another PostgreSQL cluster", "another --stream.*nats stream rm OUTBOX$")
+
+	overlapping := payments.runBare("setup", "--stream", "PAYMENTS")
+	overlapping.WaitExit(exitOperator, testenv.Timeout)
+	expectNoOutput(t, overlapping, regexp.MustCompile("--stream OUTBOX"))
 
 	p := payments.runBare("setup", "--stream", "OUTBOX")
 	p.WaitExit(exitOK, testenv.Timeout)
-	expectContains(t, p.Stderr(), "another publisher")
+	expectContains(t, p.Stderr(), "a forwarder refuses it")
 
 	expectError(t, payments.start().Program, exitOperator, "system identifier", "^outbox-cdc uninstall --dry-run # ")
 	payments.expectBare("uninstall", "--yes")
