@@ -286,3 +286,23 @@ func TestFirstSlotIsLeftToTheForwarder(t *testing.T) {
 		expectHidden(t, stdout, "recover")
 	}
 }
+
+func TestPartsOfNoOutboxLeadToSetup(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	env := newEnvironment(t)
+	want := "outbox-cdc setup --slot " + env["OUTBOX_CDC_SLOT"] + " --publication chosen"
+
+	for _, object := range []string{"slot", "publication"} {
+		for _, action := range []string{"create", "show", "drop --yes"} {
+			_, stderr := env.run(t, 3, strings.Fields(object+" "+action+" --publication chosen")...)
+			expectContains(t, hintOf(t, stderr), want)
+		}
+	}
+
+	env.exec(t, "CREATE TABLE outbox (id int)")
+
+	stdout, _ := env.run(t, 0, "publication", "create", "--publication", "chosen")
+	expectContains(t, stdout, "next: "+want)
+}

@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 )
 
 type publicationCommand struct {
@@ -64,7 +66,17 @@ func (c *publicationCommand) create(ctx context.Context, inv *invocation) error 
 		return err
 	}
 
-	return inv.out.printOutcome("publication", inv.app.Outbox().Publication, result)
+	outbox := inv.app.Outbox()
+	if err := inv.out.printOutcome("publication", outbox.Publication, result); err != nil {
+		return err
+	}
+
+	// A setup without these flags would create a second publication.
+	if outbox.Lifecycle == definition.Proposed && !inv.out.json {
+		return inv.out.printRaw(printableLines("next: " + outbox.Command("setup") + "\n"))
+	}
+
+	return nil
 }
 
 func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {

@@ -22,10 +22,7 @@ func Select(outboxes []Outbox, request Request) (Outbox, error) {
 			return Outbox{}, err
 		}
 
-		message := fmt.Sprintf("no outbox is defined in schema %s of this database", request.Schema())
-		hint := request.Propose().Command("setup") + " # as the owner of the database, and as the NATS administrator"
-
-		return Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, hint, nil)
+		return Outbox{}, NotSetUpError(request.Propose())
 	}
 
 	name := cmp.Or(request.Slot, DefaultSlot)
@@ -37,6 +34,14 @@ func Select(outboxes []Outbox, request Request) (Outbox, error) {
 	err.Code = fault.CodeOutboxUnknown
 
 	return Outbox{}, err
+}
+
+// NotSetUpError is for a state schema without any outbox. Its hint sets up the proposed one.
+func NotSetUpError(proposed Outbox) error {
+	message := fmt.Sprintf("no outbox is defined in schema %s of this database", proposed.StateSchema)
+	hint := proposed.Command("setup") + " # as the owner of the database, and as the NATS administrator"
+
+	return fault.NewOperator(fault.CodeNotSetUp, message, hint, nil)
 }
 
 const hintName = "name one of them with --slot"

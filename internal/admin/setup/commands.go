@@ -27,19 +27,27 @@ func CreatePublication(ctx context.Context, conn *pg.Conn, outbox definition.Out
 		return ResultExists, rules.Installation(inst).About(fault.ComponentPublication).Fault()
 	}
 
+	if inst.Table == nil && outbox.Lifecycle == definition.Proposed {
+		return "", definition.NotSetUpError(outbox)
+	}
+
 	return creationResult(createPublication(ctx, conn, inst.Outbox))
 }
 
 // ReadPublication describes the outbox's publication, and fails if it does not exist.
 func ReadPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*catalog.Publication, error) {
 	publication, err := catalog.ReadPublication(ctx, conn, outbox.Publication)
-	if err == nil && publication == nil {
-		message := "publication " + outbox.Publication + " does not exist"
-
-		return nil, fault.NewOperator(fault.CodePublicationMissing, message, outbox.Command("check"), nil)
+	if err != nil || publication != nil {
+		return publication, err
 	}
 
-	return publication, err
+	if outbox.Lifecycle == definition.Proposed {
+		return nil, definition.NotSetUpError(outbox)
+	}
+
+	message := "publication " + outbox.Publication + " does not exist"
+
+	return nil, fault.NewOperator(fault.CodePublicationMissing, message, outbox.Command("check"), nil)
 }
 
 // DropPublication drops the outbox's publication. A slot stays broken even if its publication is
