@@ -15,10 +15,10 @@ func (a *App) CreatePublication(ctx context.Context) (string, error) {
 }
 
 // DropPublication drops the publication, and returns [setup.ResultDropped]. It fails if the publication
-// is missing or in use.
-func (a *App) DropPublication(ctx context.Context) (string, error) {
+// is missing or in use. A dry run drops nothing.
+func (a *App) DropPublication(ctx context.Context, dryRun bool) (string, error) {
 	return Run(ctx, a, Needs{load: a.selector.loadOrPropose(ifNoOutbox)}, func(op *Operation) (string, error) {
-		return setup.ResultDropped, setup.DropPublication(ctx, op.Conn, op.Outbox)
+		return setup.ResultDropped, setup.DropPublication(ctx, op.Conn, op.Outbox, dryRun)
 	})
 }
 

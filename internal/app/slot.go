@@ -21,6 +21,24 @@ func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
 	})
 }
 
+const hintSlotInUse = "stop its forwarders first, or remove the outbox with uninstall"
+
+// CheckDropSlot returns the reason why [App.DropSlot] would fail, if any.
+func (a *App) CheckDropSlot(ctx context.Context) error {
+	info, err := a.Slot(ctx)
+
+	switch {
+	case err != nil:
+		return err
+	case info.Health() == slot.Foreign:
+		return info.Fault(a.Outbox())
+	case info.ActivePID != nil:
+		return fault.NewTransient("slot "+info.Name+" is in use", hintSlotInUse, nil)
+	default:
+		return nil
+	}
+}
+
 // DropSlot drops the slot, and returns [setup.ResultDropped]. It fails if the slot is missing or in use.
 func (a *App) DropSlot(ctx context.Context) (string, error) {
 	return Run(ctx, a, Needs{}, func(op *Operation) (string, error) {
@@ -28,7 +46,7 @@ func (a *App) DropSlot(ctx context.Context) (string, error) {
 
 		switch {
 		case pg.SQLState(err) == pgerrcode.ObjectInUse:
-			return "", fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
+			return "", fault.NewTransient("", hintSlotInUse, err)
 		case err == nil && !existed:
 			return "", missingSlotError(op.Outbox)
 		default:

@@ -9,6 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
 // valueFlag returns a flag that is parsed into dst. Unless the flag is given, dst keeps its value:
@@ -74,6 +75,18 @@ func yesFlag(dst *bool) urfave.Flag {
 // confirmationRequired returns the error for a destructive command that was run without --yes.
 func confirmationRequired(consequence string) error {
 	return fault.NewUsage(consequence, "repeat the command with --yes")
+}
+
+// confirmationOrRefusal is like confirmationRequired, unless a dry run has shown that the command would fail with
+// --yes too. The usage error then has the message and the hint of that refusal.
+func confirmationOrRefusal(consequence string, refusal error) error {
+	if refusal == nil {
+		return confirmationRequired(consequence)
+	}
+
+	message, hint := fault.Describe(rules.Classify(refusal), "outbox-cdc --help")
+
+	return fault.NewUsage("--yes is required, but would not suffice: "+message, hint)
 }
 
 // hide omits flags from --help, and returns them.

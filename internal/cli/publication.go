@@ -81,10 +81,16 @@ func (c *publicationCommand) create(ctx context.Context, inv *invocation) error 
 
 func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
 	if !c.yes {
-		return confirmationRequired("slots that use the publication would break")
+		if err := c.show(ctx, inv); err != nil {
+			return err
+		}
+
+		_, refusal := inv.app.DropPublication(ctx, true)
+
+		return confirmationOrRefusal("this publication would be dropped, and slots that use it would break", refusal)
 	}
 
-	result, err := inv.app.DropPublication(ctx)
+	result, err := inv.app.DropPublication(ctx, false)
 	if err != nil {
 		return err
 	}

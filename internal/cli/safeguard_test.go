@@ -238,3 +238,39 @@ func TestStatusWithoutADatabaseClaimsNoOutage(t *testing.T) {
 	_, stdout, _ := environment{}.try(t, "status")
 	expectHidden(t, stdout, "Not delivering")
 }
+
+func TestDropsAreListedBeforeTheConfirmation(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+
+	name := env["OUTBOX_CDC_SLOT"]
+	listings := map[string]string{
+		"slot drop":        "slot " + name + ": not in use",
+		"publication drop": "publication " + name + ": publishes insert",
+		"uninstall":        "slot " + name + ": would be dropped",
+	}
+
+	for command, listing := range listings {
+		stdout, stderr := env.run(t, 2, strings.Fields(command)...)
+
+		expectContains(t, stdout, listing)
+		expectContains(t, hintOf(t, stderr), "--yes")
+	}
+
+	// The forwarder would not start if anything had been dropped.
+	forwarder := env.startStreaming(t, "--recover=false")
+
+	for _, object := range []string{"slot", "publication"} {
+		_, stderr := env.run(t, 2, object, "drop")
+		expectContains(t, hintOf(t, stderr), "stop its forwarders")
+	}
+
+	stop(forwarder)
+	env.exec(t, insertSQL)
+
+	_, stderr := env.run(t, 2, "uninstall")
+	expectContains(t, hintOf(t, stderr), "--accept")
+}

@@ -48,8 +48,10 @@ func newUninstallCommand() command {
 }
 
 func (c *uninstallCommand) run(ctx context.Context, inv *invocation) error {
-	if !c.yes && !c.options.DryRun {
-		return confirmationRequired("later events would not be delivered")
+	// Without --yes, a dry run lists what the user is asked to confirm.
+	needsConfirmation := !c.yes && !c.options.DryRun
+	if needsConfirmation {
+		c.options.DryRun = true
 	}
 
 	// The parts are printed even after a failure, to show which of them are gone.
@@ -58,9 +60,13 @@ func (c *uninstallCommand) run(ctx context.Context, inv *invocation) error {
 		return failure
 	}
 
-	document := map[string]any{"parts": removals, "dry_run": c.options.DryRun, "ok": failure == nil}
+	document := map[string]any{"parts": removals, "dry_run": c.options.DryRun, "ok": failure == nil && !needsConfirmation}
 	if err := inv.out.printResult(document, c.format(removals)); err != nil {
 		return err
+	}
+
+	if needsConfirmation {
+		return confirmationOrRefusal("these parts would be removed, and later events would not be delivered", failure)
 	}
 
 	return failure

@@ -51,8 +51,9 @@ func ReadPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 }
 
 // DropPublication drops the outbox's publication. A slot stays broken even if its publication is
-// recreated, so this fails if another outbox shares the publication, or if the slot is being read.
-func DropPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+// recreated, so this fails if another outbox shares the publication, or if the slot is being read. A dry run
+// fails in the same cases, but drops nothing.
+func DropPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, dryRun bool) error {
 	name := outbox.Publication
 
 	others, err := definition.Others(ctx, conn, outbox)
@@ -81,6 +82,10 @@ func DropPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 		message := fmt.Sprintf("publication %s is in use: process %d is reading slot %s", name, *info.ActivePID, outbox.Slot)
 
 		return fault.NewTransient(message, "stop its forwarders first, or remove the outbox with uninstall", nil)
+	}
+
+	if dryRun {
+		return nil
 	}
 
 	if _, err := conn.Exec(ctx, fmt.Sprintf(dropPublicationSQL, pg.QuoteIdentifier(name))); err != nil {
