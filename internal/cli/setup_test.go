@@ -124,3 +124,20 @@ func TestPublicationNameIsLimitedInBytes(t *testing.T) {
 	environment{}.run(t, 0, "migrate", "sql", "--publication", longest)
 	environment{}.run(t, 2, "migrate", "sql", "--publication", longest+"s")
 }
+
+func TestUpdateIsSuggestedOnlyForChangeableSettings(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+
+	for _, flag := range []string{"--publication=other", "--stream=OTHER", "--source=other", "--table=other", "--format=payload"} {
+		_, stderr := env.run(t, 2, "start", "--http", "off", flag)
+		code, _, _ := env.try(t, "setup", "--update", "--dry-run", flag)
+
+		if isSuggested := strings.Contains(stderr, "setup --update"); isSuggested != (code == 0) {
+			t.Errorf("setup --update %s exits with %d, but start says: %s", flag, code, stderr)
+		}
+	}
+}

@@ -109,14 +109,21 @@ func (r Request) Apply(o Outbox) Outbox {
 
 // Assert returns a usage error that names both values if the request contradicts a stored outbox.
 func (r Request) Assert(stored Outbox) error {
-	for _, d := range Differences(stored, r.Apply(stored)) {
+	requested := r.Apply(stored)
+
+	for _, d := range Differences(stored, requested) {
 		// Declaring a payload to be text only silences a warning.
 		if d.Setting == SettingPayloadType && d.Old == "" && d.New == string(decode.PayloadText) {
 			continue
 		}
 
 		message := fmt.Sprintf("outbox %s has --%s %s, not %s", stored.Slot, d.Setting, QuoteShell(d.Old), QuoteShell(d.New))
-		hint := fmt.Sprintf("omit --%s to use the stored value, or choose another outbox with --slot; setup --update changes some settings", d.Setting)
+		hint := fmt.Sprintf("omit --%s to use the stored value, or choose another outbox with --slot", d.Setting)
+
+		// An update follows a table that has been renamed, but does not switch to another.
+		if _, isFixed := FixedDifference(stored, requested); !isFixed && d.Setting != SettingTable {
+			hint += "; setup --update changes this setting"
+		}
 
 		return fault.NewUsage(message, hint)
 	}
