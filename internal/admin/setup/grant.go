@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
@@ -172,6 +173,36 @@ func (p *Planner) applyGrants(ctx context.Context) error {
 			p.Plan.RemainingGrants = append(p.Plan.RemainingGrants, grant.sql+" -- as "+grant.grantor)
 		}
 	}
+
+	return p.warnIfGranteeIsProducer(ctx, role)
+}
+
+// isProducerSQL reports whether role $1 may insert into table $2. A role that has the privileges of the current
+// one does not count, because it gains nothing from a grant.
+const isProducerSQL = `
+	SELECT has_any_column_privilege($1::text, $2::text, 'INSERT') AND NOT pg_has_role($1::text, current_user, 'USAGE')`
+
+// warnIfGranteeIsProducer warns if the privileges of a forwarder have gone to what seems to be the application's
+// role. That is no error, because an application with an embedded forwarder may have only one role.
+func (p *Planner) warnIfGranteeIsProducer(ctx context.Context, role string) error {
+	isProducer, err := pg.QueryValue[bool](ctx, p.conn, "read privileges of "+role, isProducerSQL, role, catalog.SQLName(p.opts.Table))
+	if err != nil || !isProducer {
+		return err
+	}
+
+	grantee := pg.ReadableIdentifier(role)
+
+	var tables []string
+	for _, grant := range catalog.RequiredGrants(p.opts.Outbox).Internal() {
+		tables = append(tables, catalog.SQLName(grant.Table))
+	}
+
+	fix := rules.AsOwner("REVOKE ALL ON %s FROM %s", strings.Join(tables, ", "), grantee) +
+		", unless that role runs a forwarder; it does not need REPLICATION either"
+
+	p.Plan.Findings.Warn(fault.CodeTableExposed, fix,
+		"--grant is meant for the forwarder's role, but %s writes events: it can now change receipts, "+
+			"and a false receipt can cause an undelivered row to be deleted", grantee)
 
 	return nil
 }

@@ -6,7 +6,10 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -163,5 +166,37 @@ func TestSequenceTriggerRunsNoForeignCode(t *testing.T) {
 
 	if got := testenv.Query(t, o.URL, "SELECT rolsuper::text FROM pg_roles WHERE rolname = 'app'"); got[0] != "false" {
 		t.Error("role app has become a superuser")
+	}
+}
+
+func TestGrantToAProducerCausesAWarning(t *testing.T) {
+	o := setuptest.New(t)
+	o.Exec("CREATE ROLE {name}_forwarder", "CREATE ROLE {name}_app", "GRANT INSERT ON outbox TO {name}_app")
+
+	grant := func(role string) rules.Findings {
+		o.Grant = o.Expand(role)
+
+		planner := o.Plan()
+		if err := planner.Apply(o.Context(), func(setup.Action) {}); err != nil {
+			t.Fatal(err)
+		}
+
+		return planner.Plan.Findings.Warnings()
+	}
+
+	if warnings := grant("{name}_forwarder"); warnings.Has(fault.CodeTableExposed) {
+		t.Errorf("unexpected warning: %v", warnings)
+	}
+
+	warnings := grant("{name}_app")
+	if !warnings.Has(fault.CodeTableExposed) {
+		t.Fatalf("no warning about the application's role: %v", warnings)
+	}
+
+	o.Exec(warnings[len(warnings)-1].Fix)
+
+	const mayUpdateSQL = "SELECT has_table_privilege($1::text, 'outbox_cdc.outbox_receipt', 'UPDATE')::text"
+	if testenv.Query(t, o.URL, mayUpdateSQL, o.Grant)[0] != "false" {
+		t.Error("the application can still update receipts after the fix")
 	}
 }
