@@ -41,8 +41,13 @@ func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 func ReplicationRole(server catalog.Server) Findings {
 	var fs Findings
 
-	if !server.CanReplicate {
+	switch {
+	case !server.CanReplicate:
 		fs.Deny(Everything, fault.CodeServerRole, ReplicationHint(server), "role %s is not permitted to read a replication slot", server.Role)
+
+	case server.IsLoginDenied:
+		fs.Deny(Everything, fault.CodeServerRole, permitReplicationHint(server, server.LoginRole),
+			"login role %s is not permitted to open a replication connection: it does not inherit that from role %s", server.LoginRole, server.Role)
 	}
 
 	return fs

@@ -89,27 +89,38 @@ func RaiseSendersHint(server catalog.Server) string {
 // reveals every change in the cluster, and the current role may be an application's. So the hint
 // grants it only to [catalog.ForwarderRole], and tells any other role to run the forwarder as that one.
 func ReplicationHint(server catalog.Server) string {
-	admin := "a superuser"
-	if terms, isManaged := providers[server.Provider]; isManaged {
-		admin = terms.admin
-	}
-
 	const useIt = "run the forwarder as role " + catalog.ForwarderRole + ", and give this role's setup --no-slot"
 
-	permit := "ALTER ROLE " + catalog.ForwarderRole + " REPLICATION"
 	create := "CREATE ROLE " + catalog.ForwarderRole + " LOGIN REPLICATION IN ROLE "
-
 	if server.Provider == catalog.ProviderRDS {
-		permit = "GRANT rds_replication TO " + catalog.ForwarderRole
 		create = "CREATE ROLE " + catalog.ForwarderRole + " LOGIN IN ROLE rds_replication, "
 	}
 
 	switch {
 	case server.Role == catalog.ForwarderRole:
-		return fmt.Sprintf("%s; -- as %s", permit, admin)
+		return permitReplicationHint(server, server.Role)
 	case server.HasForwarderRole:
 		return useIt
 	default:
-		return fmt.Sprintf("%s%s; -- as %s, with a password; then %s", create, pg.ReadableIdentifier(server.Role), admin, useIt)
+		return fmt.Sprintf("%s%s; -- as %s, with a password; then %s", create, pg.ReadableIdentifier(server.Role), replicationAdmin(server), useIt)
 	}
+}
+
+// permitReplicationHint returns the statement that lets an existing role use replication.
+func permitReplicationHint(server catalog.Server, role string) string {
+	statement := "ALTER ROLE %s REPLICATION; -- as %s"
+	if server.Provider == catalog.ProviderRDS {
+		statement = "GRANT rds_replication TO %s; -- as %s"
+	}
+
+	return fmt.Sprintf(statement, pg.ReadableIdentifier(role), replicationAdmin(server))
+}
+
+// replicationAdmin says who can permit replication.
+func replicationAdmin(server catalog.Server) string {
+	if terms, isManaged := providers[server.Provider]; isManaged {
+		return terms.admin
+	}
+
+	return "a superuser"
 }

@@ -168,3 +168,25 @@ func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
 		expectOnlyNATSFails(t, checkAll(t, o.As(role), unreachableNATS))
 	}
 }
+
+func TestLoginRoleNeedsReplicationItself(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	admin := setuptest.Empty(t, testenv.Postgres(t))
+	admin.Exec("CREATE ROLE {name}_group REPLICATION", "CREATE ROLE {name} LOGIN IN ROLE {name}_group",
+		"ALTER ROLE {name} SET role = {name}_group",
+		"ALTER DATABASE "+testenv.DatabaseName(t, admin.URL)+" OWNER TO {name}_group")
+
+	o := admin.As(admin.Slot)
+	if err := o.Setup(); !fault.Is(err, fault.CodeServerRole) {
+		t.Errorf("setup: got %v, want %s", err, fault.CodeServerRole)
+	}
+
+	findings := checkAll(t, o, unreachableNATS)
+	expectFinding(t, findings, rules.LevelFail, fault.CodeServerRole, o.Expand("ALTER ROLE {name} REPLICATION"))
+	applyFixes(admin, findings, "REPLICATION")
+
+	o.MustSetup()
+	expectOnlyNATSFails(t, checkAll(t, o, unreachableNATS))
+}

@@ -83,7 +83,7 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		}
 
 		// If the current role may not create the slot, a forwarder does so later, as the grantee.
-		if !opts.DryRun && !inst.Server.CanReplicate {
+		if !opts.DryRun && rules.ReplicationRole(inst.Server).Fault() != nil {
 			p.opts.NoSlot = true
 		}
 	}

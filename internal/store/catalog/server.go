@@ -45,6 +45,11 @@ type Server struct {
 	// CanReplicate reports whether Role may use replication slots.
 	CanReplicate bool
 
+	// LoginRole differs from Role if the setting "role" is in effect. The server admits a replication connection
+	// before it applies that setting, and IsLoginDenied means that it would refuse LoginRole.
+	LoginRole     string
+	IsLoginDenied bool
+
 	// CanCreateTemporary reports whether Role may create temporary tables in Database.
 	CanCreateTemporary bool
 
@@ -82,6 +87,10 @@ const serverSQL = `
 	       EXISTS (SELECT FROM pg_roles
 	               WHERE (rolname = current_user AND (rolreplication OR rolsuper))
 	                  OR (rolname = 'rds_replication' AND pg_has_role(oid, 'USAGE'))) AS can_replicate,
+	       session_user AS login_role,
+	       NOT EXISTS (SELECT FROM pg_roles
+	                   WHERE (rolname = session_user AND (rolreplication OR rolsuper))
+	                      OR (rolname = 'rds_replication' AND pg_has_role(session_user, oid, 'USAGE'))) AS is_login_denied,
 	       has_database_privilege(current_database(), 'TEMPORARY') AS can_create_temporary,
 	       current_setting('max_replication_slots')::int AS max_slots,
 	       current_setting('max_wal_senders')::int AS max_senders,
