@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/jackc/pglogrepl"
 
@@ -50,11 +49,8 @@ type earlierWork struct {
 }
 
 // findResumePoint records the session in the ledger, makes the ledger agree with the stream, and returns
-// where delivery continues.
+// where delivery continues. It has no time limit, because rewinding the receipts of a large stream takes a while.
 func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err error) {
-	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
-	defer cancel()
-
 	if point.Resumption, err = s.recordSessionStart(ctx); err != nil {
 		return resumePoint{}, err
 	}
@@ -89,9 +85,6 @@ func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err e
 
 	return point, nil
 }
-
-// resumeTimeout is generous because rewinding the receipts of a large stream takes a while.
-const resumeTimeout = 2 * time.Minute
 
 // recordSessionStart records the start of the session in the ledger. It first checks the identity of the
 // database, because the record overwrites the evidence that the database was restored from a backup.

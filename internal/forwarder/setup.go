@@ -56,7 +56,7 @@ func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 	})
 }
 
-// checkIdentity has no timeout of its own. Its caller, [session.findResumePoint], sets one.
+// checkIdentity has no timeout, because it may have to read much of the stream.
 func (c *sqlSetupChecker) checkIdentity(ctx context.Context, stream streamReader, opts reconcile.IdentityOptions) error {
 	return c.db.Shared(ctx, func(conn *pg.Conn) error {
 		return reconcile.CheckIdentity(ctx, conn, stream, *c.outbox, opts)

@@ -134,7 +134,7 @@ func (s *sqlDeadLetterStore) readCopies(ctx context.Context, numbers []int64) ([
 }
 
 func (s *sqlDeadLetterStore) discardDeleted(ctx context.Context) (int, error) {
-	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, deadLetterTimeout)
 	defer cancel()
 
 	return query(ctx, s.db.Shared, func(conn *pg.Conn) (int, error) {
