@@ -195,6 +195,13 @@ func (c Config) baseConfig(ctx context.Context, applicationName string) (*pgx.Co
 		connConfig.ConnectTimeout = hostTimeout
 	}
 
+	// A longer connect_timeout in the URL would use up the time for the other hosts.
+	maxTimeout := connectTimeout
+	if hasSeveralHosts {
+		maxTimeout = hostTimeout
+	}
+	connConfig.ConnectTimeout = min(connConfig.ConnectTimeout, maxTimeout)
+
 	connConfig.DialFunc = c.DialFunc
 	if c.DialFunc == nil {
 		dialer := &net.Dialer{KeepAlive: keepaliveInterval, Timeout: connectTimeout}

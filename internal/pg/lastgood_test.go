@@ -80,3 +80,14 @@ func TestSilentHostIsTriedLast(t *testing.T) {
 		t.Errorf("connected to %s, want the second host, %s", got, second.Address())
 	}
 }
+
+func TestLongConnectTimeoutStillReachesTheSecondHost(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	url := testenv.Postgres(t).NewDatabase(t)
+	silent := testenv.NewProxy(t, testenv.AddressOf(t, url))
+	silent.Hold()
+
+	open(t, pg.Config{URL: withHosts(t, url, silent.Address(), testenv.AddressOf(t, url)) + "&connect_timeout=30"})
+}
