@@ -23,46 +23,78 @@ const (
 	primaryApplicationName = "outbox-cdc-probe"
 )
 
-// RivalPrimaries returns the addresses of the servers that accept writes, if the connection string lists more
-// than one such server. Otherwise it returns nil. A server that has several addresses counts once, and
-// a host that fails, or does not answer within two seconds, does not count. With a single host, it does not connect.
+// RivalPrimaries returns the addresses of the servers that accept writes, if the connection string leads to more
+// than one such server. Otherwise it returns nil. A server that has several addresses counts once, and a host that fails,
+// or does not answer within two seconds, does not count. With a single host that has one IP address, it does not connect.
 func RivalPrimaries(ctx context.Context, cfg Config) []string {
-	first := readRivals(ctx, cfg, cfg.Addresses())
-	if first == nil {
+	parsed, err := cfg.parse()
+	if err != nil {
+		return nil
+	}
+
+	rivals := readRivals(ctx, cfg, resolveRoutes(ctx, parsed))
+	if rivals == nil {
 		return nil
 	}
 
 	select {
 	case <-time.After(primaryRereadDelay):
-		return readRivals(ctx, cfg, first)
 	case <-ctx.Done():
 		return nil
 	}
+
+	var names []string
+	for _, rival := range readRivals(ctx, cfg, rivals) {
+		names = append(names, rival.String())
+	}
+
+	return names
+}
+
+// resolveRoutes returns a route for each IP address of each host. It omits a host that cannot be resolved.
+func resolveRoutes(ctx context.Context, connConfig *pgx.ConnConfig) (routes []route) {
+	ctx, cancel := context.WithTimeout(ctx, primaryReadTimeout)
+	defer cancel()
+
+	for _, attempt := range attemptsOf(connConfig) {
+		ips := []string{attempt.Host}
+		if network, _ := pgconn.NetworkAddress(attempt.Host, attempt.Port); network != "unix" {
+			ips, _ = connConfig.LookupFunc(ctx, attempt.Host)
+		}
+
+		for _, ip := range ips {
+			if next := (route{address: addressOf(attempt), resolved: ip}); !slices.Contains(routes, next) {
+				routes = append(routes, next)
+			}
+		}
+	}
+
+	return routes
 }
 
 // readRivals is one reading of [RivalPrimaries], which asks all hosts at the same time.
-func readRivals(ctx context.Context, cfg Config, addresses []string) []string {
-	if len(addresses) < 2 {
+func readRivals(ctx context.Context, cfg Config, routes []route) []route {
+	if len(routes) < 2 {
 		return nil
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, primaryReadTimeout)
 	defer cancel()
 
-	identities := make([]string, len(addresses))
+	identities := make([]string, len(routes))
 
 	// Each goroutine writes one element of identities.
 	var readers sync.WaitGroup
-	for i, address := range addresses {
-		readers.Go(func() { identities[i] = identifyPrimary(ctx, cfg, address) })
+	for i, r := range routes {
+		readers.Go(func() { identities[i] = identifyPrimary(ctx, cfg, r) })
 	}
 	readers.Wait()
 
-	var rivals []string
+	var rivals []route
 
 	for i, identity := range identities {
 		if identity != "" && !slices.Contains(identities[:i], identity) {
-			rivals = append(rivals, addresses[i])
+			rivals = append(rivals, routes[i])
 		}
 	}
 
@@ -79,9 +111,9 @@ const identifyPrimarySQL = `
 	FROM pg_control_system()
 	WHERE NOT pg_is_in_recovery()`
 
-// identifyPrimary returns the identity of the server at an address, or "" if that is not known to be a primary.
-func identifyPrimary(ctx context.Context, cfg Config, address string) string {
-	conn, err := Connect(ctx, cfg, primaryApplicationName, Host(address), withoutCancelRequests)
+// identifyPrimary returns the identity of the server at the end of a route, or "" if that is not known to be a primary.
+func identifyPrimary(ctx context.Context, cfg Config, r route) string {
+	conn, err := Connect(ctx, cfg, primaryApplicationName, r.follow, withoutCancelRequests)
 	if err != nil {
 		return ""
 	}

@@ -21,6 +21,15 @@ type route struct {
 	socket net.Conn
 }
 
+// String returns the address, followed by the IP address if the host is a name.
+func (r route) String() string {
+	if host, _, _ := net.SplitHostPort(r.address); host == r.resolved {
+		return r.address
+	}
+
+	return r.address + " (" + r.resolved + ")"
+}
+
 // follow makes another connection take the same route, even if the host name now resolves differently.
 func (r route) follow(connConfig *pgx.ConnConfig) error {
 	connConfig.LookupFunc = func(context.Context, string) ([]string, error) { return []string{r.resolved}, nil }
