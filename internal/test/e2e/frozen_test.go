@@ -2,11 +2,11 @@ package e2e
 
 import (
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // failOverFrozen freezes the primary, promotes the standby, and commits an event there. The event has to
@@ -26,12 +26,18 @@ func (p *pair) failOverFrozen(limit time.Duration) {
 
 	id := p.insertEvent("afterwards", "{}")
 
+	stream, err := testenv.JetStream(p.tb, p.natsURL).Stream(p.tb.Context(), p.stream)
+	if err != nil {
+		p.tb.Fatal(err)
+	}
+
 	testenv.Eventually(p.tb, limit-time.Since(frozenAt), func() error {
-		if !slices.Contains(p.publishedIDs(), id) {
-			return fmt.Errorf("event %s is not in the stream", id)
+		last, err := stream.GetLastMsgForSubject(p.tb.Context(), p.stream+".>")
+		if err == nil && last.Header.Get(wire.HeaderEventID) != id {
+			err = fmt.Errorf("event %s is not the last in the stream", id)
 		}
 
-		return nil
+		return err
 	})
 
 	p.tb.Logf("the event has arrived after %.1f s", time.Since(frozenAt).Seconds())
@@ -50,9 +56,9 @@ func TestDeliveryResumesSoonAfterAFrozenPrimary(t *testing.T) {
 	p.expectAll()
 }
 
+// The limit includes the rest of the replay, so this test is not parallel either.
 func TestReplayOutlastsAFrozenPrimary(t *testing.T) {
 	testenv.Slow(t)
-	t.Parallel()
 
 	const (
 		rows = 20_000
