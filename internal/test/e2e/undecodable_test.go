@@ -61,9 +61,10 @@ func (o *outbox) expectUndecodable(f *forwarder) {
 	}
 }
 
+// Two forwarders take the broken slot from each other, and each turn decodes the whole backlog. Alongside other tests,
+// that can take minutes, so this test is not parallel.
 func TestReplacementWaitsForTheReadableEvents(t *testing.T) {
 	testenv.Slow(t)
-	t.Parallel()
 
 	for name, forwarders := range map[string]int{"alone": 1, "with a standby": 2} {
 		t.Run(name, func(t *testing.T) {
