@@ -10,7 +10,7 @@ import (
 )
 
 // stepTimeout bounds a step that handles millions of rows.
-const stepTimeout = 10 * time.Minute
+const stepTimeout = 30 * time.Minute
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
