@@ -5,7 +5,9 @@
 
 # The output of parallel tests is interleaved. After a failure, testenv appends the ends of the logs.
 /^=== (RUN|CONT|NAME) / { current = $3 }
-/^    [a-z0-9_]+\.go:[0-9]+: / && !/: end of the / { lastMessage[current] = $0 }
+/^        / && linesLeft-- > 0 { lastMessage[current] = lastMessage[current] "\n" $0 }
+!/^        / { linesLeft = 0 }
+/^    [a-z0-9_]+\.go:[0-9]+: / && !/: end of the / { lastMessage[current] = $0; linesLeft = 12 }
 /^ *--- FAIL: / && $3 in lastMessage { recap = recap "failed: " $3 "\n" lastMessage[$3] "\n" }
 
 # A randomized test has a subtest named seed=N for each seed.

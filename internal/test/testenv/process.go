@@ -195,7 +195,12 @@ func (p *Program) WaitExit(code int, timeout time.Duration) {
 	p.tb.Helper()
 
 	if got := p.Wait(timeout); got != code {
-		p.tb.Fatalf("%s: exit code %d, want %d", p.name, got, code)
+		const lastLines = 5
+
+		lines := strings.SplitAfter(p.Stderr(), "\n")
+		ending := strings.Join(lines[max(0, len(lines)-lastLines):], "")
+
+		p.tb.Fatalf("%s: exit code %d, want %d\n%s", p.name, got, code, ending)
 	}
 }
 
