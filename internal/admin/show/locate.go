@@ -17,8 +17,8 @@ const (
 	// peekTimeout limits the search of the slot.
 	peekTimeout = 2 * time.Second
 
-	// rowlessPeekTimeout applies if none of the events has a row. Most such events have been pruned, or never existed.
-	rowlessPeekTimeout = 300 * time.Millisecond
+	// lastPeekTimeout applies to an event that is nowhere else, so that a busy server does not make it unknown.
+	lastPeekTimeout = 15 * time.Second
 )
 
 // locateEvents finds out where the selected events are. An event starts in the replication slot. The leader then
@@ -103,12 +103,7 @@ func (s *search) isAccountedFor(id string) bool {
 // slot, or in another receipt, or in the gap: the rows that the slot has passed without delivering them.
 func (s *search) searchRemainingPlaces(ctx context.Context, ids []string, xids map[string]uint64) error {
 	// The slot also has the events whose rows were deleted at once.
-	timeout := rowlessPeekTimeout
-	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
-		timeout = peekTimeout
-	}
-
-	s.inSlot = s.peekSlot(ctx, ids, timeout)
+	s.inSlot = s.peekSlot(ctx, ids, peekTimeout)
 
 	// If the slot has the event, any receipt found so far belongs to an earlier row.
 	maps.DeleteFunc(s.records, func(id string, _ []ledger.EventRecord) bool { return s.inSlot[id] })
@@ -132,6 +127,13 @@ func (s *search) searchRemainingPlaces(ctx context.Context, ids []string, xids m
 
 	if s.inGap, err = s.ledger.Events.Among(ctx, ids, s.ledger.Events.Gap()); err != nil {
 		return err
+	}
+
+	hasNoRow := func(id string) bool { return xids[id] == 0 }
+	if !s.wasSlotSearched() && slices.ContainsFunc(ids, hasNoRow) {
+		s.inSlot = s.peekSlot(ctx, ids, lastPeekTimeout)
+
+		return s.loadNewRecords(ctx, ids)
 	}
 
 	isUnexplained := func(id string) bool { return xids[id] != 0 && !s.inGap[id] }
