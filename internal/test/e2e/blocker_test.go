@@ -80,6 +80,26 @@ func TestWhateverDelaysANewSlotIsNamed(t *testing.T) {
 	}
 }
 
+func TestWaitOutlastsASlowReplacementOfTheSlot(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startWithEvents(3)
+
+	blocker := o.block(holdRepairLockSQL)
+	o.dropSlot()
+	o.insert("later", 2)
+
+	patient := o.run("wait", "--timeout", "1h")
+
+	// This timeout is longer than wait would give a forwarder that is not connected.
+	expectError(t, o.run("wait", "--timeout", "10s"), exitFailed, blocker, "pg_terminate_backend")
+
+	o.endBlocker(f, blocker)
+	patient.WaitExit(exitOK, testenv.Timeout)
+}
+
 func TestDelayedRepairOfSkippedRowsIsNotGreen(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
