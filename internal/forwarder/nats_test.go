@@ -333,6 +333,9 @@ type simClient struct {
 	// suspects is the number of next messages whose IDs may be phantoms, as in the tuner of package sink.
 	suspects int
 
+	// losesNextAck makes the next publish time out although the stream has stored all of it.
+	losesNextAck bool
+
 	// disconnected makes the next request fail, because the server has restarted.
 	disconnected bool
 }
@@ -435,6 +438,11 @@ func (c *simClient) transmit(batch []simMessage, mode sink.Mode) (ack sink.Ack, 
 	arrived := len(batch)
 	if timesOut {
 		arrived = w.rng.IntN(len(batch) + 1)
+	}
+
+	if c.losesNextAck {
+		c.losesNextAck = false
+		timesOut = true
 	}
 
 	// An atomic batch rejects known IDs, and is stored only once it is complete.

@@ -136,7 +136,6 @@ func (d *Delivery) Acknowledged(ctx context.Context, stored []Sent, ack sink.Ack
 
 	ackedAt := time.Now()
 	d.update(func(s *Status) { s.addPublished(stored, ackedAt) })
-	d.countRecovered(stored)
 
 	if !d.hasCaughtUp {
 		d.backlog += len(stored)
@@ -166,17 +165,6 @@ func (d *Delivery) countRefills(stored []Sent) {
 	}
 
 	d.update(func(s *Status) { s.Restored += refills })
-}
-
-// countRecovered attributes the events that the recover command has queued to the failover in progress.
-func (d *Delivery) countRecovered(stored []Sent) {
-	d.updateFailover(func(f *failover) {
-		for _, e := range stored {
-			if e.Event.Republished == string(republish.ReasonRecover) {
-				f.Recovered++
-			}
-		}
-	})
 }
 
 // addPublished adds acknowledged events to the counters and to the list of recent events.
@@ -247,6 +235,10 @@ func (d *Delivery) addSpan(ctx context.Context, name string, e Sent, ackedAt tim
 // Republished counts an event that has been published from the table. readAt is when its row was read.
 func (d *Delivery) Republished(e Sent, readAt time.Time) {
 	d.republishing.add(e, readAt)
+
+	if e.Event.Republished == string(republish.ReasonRecover) {
+		d.updateFailover(func(f *failover) { f.Recovered++ })
+	}
 }
 
 // QueueEnded reports that no further event is waiting to be published from the table.
