@@ -12,6 +12,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
+	"github.com/outbox-cdc/outbox-cdc/internal/printable"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
@@ -33,10 +34,10 @@ type console struct {
 // printResult prints document if --json was given, and text otherwise.
 func (c *console) printResult(document any, text string) error {
 	if !c.json {
-		return c.printRaw(printableLines(text))
+		return c.printRaw(printable.Lines(text))
 	}
 
-	encoder := json.NewEncoder(printableJSON{c.stdout})
+	encoder := json.NewEncoder(printable.JSON(c.stdout))
 	encoder.SetEscapeHTML(false)
 	encoder.SetIndent("", "  ")
 
@@ -80,7 +81,7 @@ func (c *console) printOutcome(kind, name, result string) error {
 
 // printJSONLine prints one document of a stream.
 func (c *console) printJSONLine(document any) error {
-	if err := json.NewEncoder(printableJSON{c.stdout}).Encode(document); err != nil {
+	if err := json.NewEncoder(printable.JSON(c.stdout)).Encode(document); err != nil {
 		return fmt.Errorf("write JSON: %w", err)
 	}
 
@@ -138,7 +139,7 @@ func (c *console) printProblem(label, message, hint string) {
 	}
 
 	// There is nowhere left to report a failure to write.
-	_, _ = fmt.Fprintf(c.stderr, "%s: %s\nhint: %s\n", label, printableLines(message), printableLines(hint))
+	_, _ = fmt.Fprintf(c.stderr, "%s: %s\nhint: %s\n", label, printable.Lines(message), printable.Lines(hint))
 }
 
 func (c *console) newLogger() *slog.Logger {
@@ -155,7 +156,7 @@ func (c *console) newLogger() *slog.Logger {
 }
 
 func (c *console) newJSONLogger(options *slog.HandlerOptions) *slog.Logger {
-	return slog.New(slog.NewJSONHandler(printableJSON{c.stderr}, options))
+	return slog.New(slog.NewJSONHandler(printable.JSON(c.stderr), options))
 }
 
 // preferJSONLogs selects JSON, unless the user has chosen a format or standard error is a terminal.

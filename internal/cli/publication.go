@@ -8,6 +8,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/printable"
 )
 
 type publicationCommand struct {
@@ -73,7 +74,7 @@ func (c *publicationCommand) create(ctx context.Context, inv *invocation) error 
 
 	// A setup without these flags would create a second publication.
 	if outbox.Lifecycle == definition.Proposed && !inv.out.json {
-		return inv.out.printRaw(printableLines("next: " + outbox.Command("setup") + "\n"))
+		return inv.out.printRaw(printable.Lines("next: " + outbox.Command("setup") + "\n"))
 	}
 
 	return nil

@@ -13,6 +13,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/show"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/printable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
@@ -121,7 +122,7 @@ func formatEvent(event *show.Event) string {
 		fields.add("next step", event.Hint)
 	}
 
-	return printable(event.EventID) + ": " + string(event.State) + "\n" + fields.String()
+	return printable.Line(event.EventID) + ": " + string(event.State) + "\n" + fields.String()
 }
 
 // republishedBy explains the reasons for which an event is published from its row.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/printable"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -134,7 +135,7 @@ func formatStatus(doc status.Document) string {
 	addProgressFields(fields, doc)
 	addServerFields(fields, doc)
 
-	return printableLines(summary.String()) + "\n" + fields.String() + formatDamage(doc.Damage)
+	return printable.Lines(summary.String()) + "\n" + fields.String() + formatDamage(doc.Damage)
 }
 
 func addProgressFields(fields *fieldList, doc status.Document) {
