@@ -39,6 +39,15 @@ func (m announcingMonitor) Document() status.Document {
 	return m.readyMonitor.Document()
 }
 
+func TestJSONResponsesEscapeControlCharacters(t *testing.T) {
+	response := httptest.NewRecorder()
+	writeJSON(response, http.StatusOK, "a\u009b\u202e")
+
+	if got, want := response.Body.String(), `"a\u009b\u202e"`+"\n"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestLoopbackListenerRejectsForeignHostNames(t *testing.T) {
 	tests := []struct {
 		listenIP string
