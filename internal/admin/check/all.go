@@ -3,7 +3,10 @@ package check
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -132,6 +135,12 @@ func (c *fullCheck) addError(err error, defaultFix string) {
 // failure turns an error into a finding that blocks everything. defaultFix applies if the error has no
 // hint.
 func failure(err error, defaultFix string) rules.Finding {
+	// A statement whose result is optional has ignored the error that closed the connection.
+	if errors.Is(err, pgconn.ErrConnClosed) {
+		err = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "the connection to PostgreSQL has been lost"}
+		defaultFix = fixPostgresConnection
+	}
+
 	cause := rules.Classify(err)
 
 	fix := cmp.Or(cause.Hint, defaultFix)

@@ -319,6 +319,24 @@ func TestUnreachableNATSIsAFinding(t *testing.T) {
 	}
 }
 
+func TestLostConnectionIsReportedAsAnOutage(t *testing.T) {
+	o := setuptest.New(t)
+	outbox := o.Definition()
+
+	findings, err := check.All(t.Context(), check.Config{
+		Load: func(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+			return outbox, conn.Close(ctx)
+		},
+		Postgres: pg.Config{URL: o.URL},
+		NATS:     sink.ClientConfig{URL: unreachableNATS},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	expectFinding(t, findings, rules.LevelFail, fault.CodePostgresUnreachable, "PostgreSQL is running")
+}
+
 func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
 		"max_replication_slots":     "2",
