@@ -132,7 +132,13 @@ func classifyStream(err *streamError) *fault.Error {
 		hint = "set up the outbox with the stream that it mirrors"
 
 	case streamWrongSubjects:
-		hint = err.Stream.AddSubjectsCommand(SubjectsFor(err.Template))
+		subjects := SubjectsFor(err.Template)
+		hint = err.Stream.AddSubjectsCommand(subjects)
+
+		// A stream with this subject would capture the requests to JetStream too.
+		if slices.Contains(subjects, ">") {
+			hint = "add the subjects of the events to stream " + err.Stream.Name + ", or change --subject"
+		}
 	}
 
 	return fault.NewOperator(code, "", hint, err)

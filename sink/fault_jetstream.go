@@ -59,7 +59,7 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 	10023: {
 		class:   fault.Transient,
 		meaning: "the server's storage is exhausted",
-		hint:    "nats server report jetstream",
+		hint:    "nats stream report # then limit the size of a stream, or raise the server's max_file_store",
 	},
 	10027: {
 		class:   fault.Operator,

@@ -389,12 +389,14 @@ func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
 	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, tenant_id text, created_at timestamptz)")
 	env.run(t, 0, "setup", "--columns", "event_id=id,occurred_at=created_at", "--subject", "outbox.event")
 
-	env.run(t, 2, "setup", "--update", "--max-age", "7d")
+	_, stderr := env.run(t, 2, "setup", "--update", "--max-age", "7d")
+	expectContains(t, stderr, "hint: nats stream edit "+env.stream()+" --max-age 7d")
+
 	env.run(t, 2, "setup", "--update", "--backfill", "all")
 	env.run(t, 2, "setup", "--update", "--columns", "event_id=id,tenant=tenant_id,Tenant=tenant_id")
 
 	// Every event would be a dead letter.
-	_, stderr := env.run(t, 3, "setup", "--update", "--format", "cloudevents", "--dry-run")
+	_, stderr = env.run(t, 3, "setup", "--update", "--format", "cloudevents", "--dry-run")
 	expectContains(t, stderr, "--columns event_id=id,event_type=COLUMN,occurred_at=created_at")
 
 	env["OUTBOX_CDC_MAX_AGE"] = "7d"

@@ -169,7 +169,14 @@ func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options s
 	for _, flag := range inv.typedFlags {
 		switch name := flag.Name; name {
 		case "replicas", "max-age", "max-bytes":
-			return fault.NewUsage("--update cannot change --"+name+", which is a setting of the stream", "nats stream edit STREAM")
+			outbox, err := inv.app.Definition(ctx)
+			if err != nil {
+				return err
+			}
+
+			edit := definition.Command{Name: "nats stream edit " + definition.QuoteShell(outbox.Stream), Flags: []definition.Flag{flag}}
+
+			return fault.NewUsage("--update cannot change --"+name+", which is a setting of the stream", edit.String())
 		case "grant":
 			return fault.NewUsage("--update cannot grant privileges", "run setup --grant without --update")
 		case "backfill", "backfill-where":

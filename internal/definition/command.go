@@ -143,5 +143,5 @@ func (o Outbox) MissingStreamHint() string {
 		return o.Command("setup")
 	}
 
-	return o.Command("recover") + " # as the NATS administrator; it publishes the old events again"
+	return o.Command("recover") + " # as the NATS administrator; it publishes the old events again. If the stream has never existed, run setup"
 }

@@ -84,5 +84,7 @@ func selectionHint(err *deadletter.SelectionError) string {
 		return err.Outbox.Command("dead-letter list")
 	}
 
-	return err.Outbox.Command("dead-letter discard --number " + strings.Join(err.Unretryable, " --number "))
+	discard := "dead-letter discard --number " + strings.Join(err.Unretryable, " --number ") + " --yes"
+
+	return err.Outbox.Command(discard) + " # only if you decide to give up those events"
 }

@@ -99,8 +99,14 @@ func (fs *Findings) checkSettings(info sink.StreamStatus, want stream.Spec) {
 	}
 
 	if want.MaxAge != 0 && info.MaxAge != want.MaxAge {
-		differs(EditStream(info, "--max-age %s", want.MaxAge),
-			"max_age is %s, not %s", info.MaxAge, want.MaxAge)
+		fix := EditStream(info, "--max-age %s", want.MaxAge)
+
+		// NATS refuses a duplicate window that is longer than max_age.
+		if want.MaxAge < info.DuplicateWindow {
+			fix = EditStream(info, "--max-age %[1]s --dupe-window %[1]s", want.MaxAge)
+		}
+
+		differs(fix, "max_age is %s, not %s", info.MaxAge, want.MaxAge)
 	}
 
 	if want.MaxBytes != 0 && info.MaxBytes != want.MaxBytes {

@@ -83,7 +83,9 @@ func OwnSubjectHint(outbox definition.Outbox) string {
 	first, rest, _ := strings.Cut(outbox.Subject, ".")
 
 	switch {
-	case outbox.Lifecycle != definition.Proposed, first == prefix:
+	case outbox.Lifecycle != definition.Proposed:
+		return outbox.FixCommand(definition.SettingSubject, "TEMPLATE") + " # with subjects that no other stream has"
+	case first == prefix:
 		return "give the outbox a --subject that no other stream has"
 	case rest == "", strings.Contains(first, "{"):
 		rest = outbox.Subject

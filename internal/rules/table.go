@@ -131,8 +131,8 @@ func DroppedTable(outbox definition.Outbox) Findings {
 	var fs Findings
 
 	fix := fmt.Sprintf("restore the table, or give its name to the one that has replaced it; if it was only renamed, run %s; "+
-		"to start over, run %s",
-		outbox.FixCommand("table", "NEW_NAME"), outbox.CommandLine("uninstall").With("slot", outbox.Slot))
+		"to give up any undelivered events and start over, run %s",
+		outbox.FixCommand("table", "NEW_NAME"), outbox.CommandLine("uninstall --accept --yes").With("slot", outbox.Slot))
 
 	fs.Fail(fault.CodeTableMissing, fix, "table %s of outbox %s no longer exists", outbox.Table, outbox.Slot)
 

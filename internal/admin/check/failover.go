@@ -30,7 +30,12 @@ func (c *fullCheck) checkFailover(ctx context.Context, leader ledger.LeaderRepor
 		return err
 	}
 
-	found := topology{slot: c.inst.Slot, leader: leader.LeaderOptions, isSynchronous: c.inst.Server.SyncStandbyNames != ""}
+	found := topology{
+		server:        c.inst.Server,
+		slot:          c.inst.Slot,
+		leader:        leader.LeaderOptions,
+		isSynchronous: c.inst.Server.SyncStandbyNames != "",
+	}
 
 	if found.timelines, err = decode.ParseTimelineHistory(server.History, server.Timeline); err != nil {
 		return fmt.Errorf("read timelines: %w", err)
@@ -68,6 +73,7 @@ const (
 
 // topology is the primary and the other hosts of the URL, as far as they concern one slot.
 type topology struct {
+	server    catalog.Server
 	primary   catalog.FailoverState
 	slot      *slot.Info
 	timelines decode.Timelines
@@ -140,7 +146,7 @@ func (t topology) isFailoverSlot() bool {
 // checkStandby reports what the promotion of one host would do to the slot.
 func (fs *report) checkStandby(t topology, host standby) {
 	name := t.slot.Name
-	dropCopy := fmt.Sprintf("SELECT pg_drop_replication_slot(%s) -- on %s", pg.QuoteLiteral(name), host.address)
+	dropCopy := fmt.Sprintf("SELECT pg_drop_replication_slot(%s); -- on %s", pg.QuoteLiteral(name), host.address)
 
 	isSynchronizing := t.isFailoverSlot() && host.SyncReplicationSlots
 	isSynced := host.slot != nil && host.slot.Synced != nil && *host.slot.Synced
@@ -300,5 +306,5 @@ func (fs *report) checkSynchronizedStandbySlots(t topology) {
 func (t topology) synchronizedStandbySlotsFix() string {
 	names := strings.Join(t.primary.ActivePhysicalSlots, ", ")
 
-	return rules.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(names))
+	return rules.SettingHint(t.server, "synchronized_standby_slots", pg.QuoteLiteral(names))
 }

@@ -84,7 +84,7 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 		"former primary blocks synchronization": {
 			changes: []change{func(t *topology) { t.standbys[0].slot.Synced = new(false) }},
 			want:    []fault.Code{fault.CodeFailoverStaleSlot},
-			fix:     "pg_drop_replication_slot('outbox') -- on db2:5432",
+			fix:     "pg_drop_replication_slot('outbox'); -- on db2:5432",
 		},
 		"unreachable standby": {
 			changes: []change{func(t *topology) { t.standbys[0].err = errors.New("refused") }},

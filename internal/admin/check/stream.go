@@ -228,7 +228,14 @@ func (fs *report) checkStreamLimits(info sink.StreamStatus, maxBytesFlag string)
 	}
 
 	if info.DuplicateWindow < minDuplicateWindow {
-		fs.Warn(fault.CodeStreamWindow, rules.EditStream(info, "--dupe-window 2m"),
+		fix := rules.EditStream(info, "--dupe-window 2m")
+
+		// NATS refuses a duplicate window that is longer than max_age.
+		if 0 < info.MaxAge && info.MaxAge < 2*time.Minute {
+			fix = rules.EditStream(info, "--dupe-window 2m --max-age 2m")
+		}
+
+		fs.Warn(fault.CodeStreamWindow, fix,
 			"stream %s has a duplicate window of %s: if the stream has other publishers, a duplicate that arrives later may be stored",
 			info.Name, info.DuplicateWindow)
 	}

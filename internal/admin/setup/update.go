@@ -165,9 +165,10 @@ func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox definition.
 }
 
 // requireStreamSubjects fails if the subject template can produce a subject that the stream does not have.
+// If the stream is missing, the reason may be that another stream has the present subjects, so any change is accepted.
 func requireStreamSubjects(ctx context.Context, nats *stream.Client, outbox definition.Outbox, subjects []string) error {
 	info, err := nats.StreamStatus(ctx, outbox.Stream)
-	if err != nil {
+	if err != nil || !info.Exists {
 		return err
 	}
 
