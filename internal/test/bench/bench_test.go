@@ -25,6 +25,16 @@ func TestAllProgramsDrainTheSameBacklog(t *testing.T) {
 	}
 }
 
+func TestBacklogWithDeadLettersCanBeDrainedTwice(t *testing.T) {
+	testenv.Slow(t)
+
+	c := condition{workload: workload{rows: 2000, rowsPerCommit: 10, payloadBytes: 300, defect: poisonEvent}}
+	f := newFixture(t, newBacklogs(t), c)
+
+	f.drain(forwarder)
+	f.drain(forwarder)
+}
+
 // BenchmarkBacklog compares the forwarder with both bare loops when the network costs nothing.
 func BenchmarkBacklog(b *testing.B) {
 	batched := standardWorkload(b)

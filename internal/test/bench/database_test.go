@@ -89,9 +89,13 @@ const (
 		SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
 		FROM pg_attribute
 		WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''`
-	saveTableSQL    = `CREATE TABLE %[1]s_saved AS TABLE %[1]s`
+	saveTableSQL = `CREATE TABLE %[1]s_saved AS TABLE %[1]s`
+
+	// restoreTableSQL bypasses the trigger that protects open dead letters.
 	restoreTableSQL = `
+		SET LOCAL session_replication_role = replica;
 		TRUNCATE %[1]s;
+		SET LOCAL session_replication_role = origin;
 		INSERT INTO %[1]s (%[2]s) OVERRIDING SYSTEM VALUE SELECT %[2]s FROM %[1]s_saved`
 
 	copySlotSQL    = `SELECT pg_copy_logical_replication_slot($1, $2)`
