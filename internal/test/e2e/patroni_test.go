@@ -3,12 +3,17 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
 // eventsPerStep is the number of events that the load writes before and after each failover.
@@ -104,6 +109,41 @@ func TestPatroniFailoversBreakNoGuarantee(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestPatroniSwitchoverShowsNoSecondPrimary(t *testing.T) {
+	t.Parallel()
+
+	c := newPatroniCluster(t)
+	f := c.startStreaming()
+
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+
+	// This is the test that status, wait, verify and check make.
+	alarm := make(chan error, 1)
+	go func() {
+		var err error
+		for err == nil && ctx.Err() == nil {
+			err = rules.OnePrimary(ctx, pg.Config{URL: c.databaseURL})
+		}
+		alarm <- err
+	}()
+
+	for _, aggregate := range []string{"there", "back"} {
+		c.waitReplica()
+		c.switchover()
+		c.insert(aggregate, 3)
+		c.expectAll()
+	}
+
+	stop()
+
+	if err := <-alarm; err != nil {
+		t.Error(err)
+	}
+
+	expectNoOutput(t, f.Program, regexp.MustCompile("two-primaries"))
 }
 
 func TestPatroniStrictModeLosesAndOrphansNothing(t *testing.T) {
