@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"os/signal"
+	"runtime/debug"
 	"syscall"
 	"time"
 
@@ -17,8 +18,16 @@ import (
 // signalDebounce is how long a repeated signal is ignored, because timeout(1) sends its signal twice.
 const signalDebounce = 100 * time.Millisecond
 
+// gcPercent applies unless GOGC is set. Rows that are published from the table leave much garbage, which
+// Go's default of 100 would let grow to the size of all events in flight.
+const gcPercent = 70
+
 // Main runs the program and returns its exit code.
 func Main() int {
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(gcPercent)
+	}
+
 	out := &console{
 		stdout: os.Stdout,
 		stderr: os.Stderr,
