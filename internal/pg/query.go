@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 )
@@ -92,9 +91,4 @@ func Collect[T any](ctx context.Context, conn *Conn, sql string, args ...any) ([
 	rows, _ := conn.Query(ctx, sql, args...) // CollectRows returns the error.
 
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[T])
-}
-
-// FlushedLSN returns an LSN at or after every flushed commit.
-func FlushedLSN(ctx context.Context, conn *Conn) (pglogrepl.LSN, error) {
-	return QueryValue[pglogrepl.LSN](ctx, conn, "read the end of the WAL", "SELECT pg_current_wal_flush_lsn()::text")
 }

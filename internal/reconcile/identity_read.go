@@ -13,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -43,7 +44,7 @@ func readIdentity(ctx context.Context, conn *pg.Conn, reader ledger.Stream, outb
 		return id, nil
 	}
 
-	if id.endLSN, err = pg.FlushedLSN(ctx, conn); err != nil {
+	if id.endLSN, err = statedb.FlushedLSN(ctx, conn); err != nil {
 		return nil, err
 	}
 

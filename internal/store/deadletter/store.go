@@ -14,6 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Batch is a series of events that the leader stores in the table of dead letters instead of
@@ -110,7 +111,7 @@ const storeSQL = `
 // [ErrNotLeader].
 func Store(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, batch Batch) (pglogrepl.LSN, error) {
 	if len(batch.Entries) == 0 {
-		return pg.FlushedLSN(ctx, conn)
+		return statedb.FlushedLSN(ctx, conn)
 	}
 
 	args := storeArgs(outbox, batch)
@@ -130,7 +131,7 @@ func Store(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, batch B
 		return 0, fault.NewTransient("store dead letters of slot "+outbox.Slot, "", ErrNotLeader)
 	}
 
-	return pg.FlushedLSN(ctx, conn)
+	return statedb.FlushedLSN(ctx, conn)
 }
 
 // storeArgs transposes a batch into the arrays that storeSQL takes.
@@ -241,7 +242,7 @@ func PositionsFrom(
 		return nil, 0, fmt.Errorf("read dead letters from %s: %w", fromLSN, err)
 	}
 
-	storedLSN, err = pg.FlushedLSN(ctx, conn)
+	storedLSN, err = statedb.FlushedLSN(ctx, conn)
 
 	return positions, storedLSN, err
 }

@@ -44,15 +44,6 @@ var ErrConflict error = &fault.Error{
 	What:  "the receipts of this source were changed concurrently",
 }
 
-// Expressions that several statements share.
-const (
-	SystemIDSQL = `(SELECT system_identifier::text FROM pg_control_system())`
-
-	// TimelineSQL takes the current timeline from the name of the WAL file, because the control file
-	// reports a promotion only after the next checkpoint.
-	TimelineSQL = `('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint`
-)
-
 // BinaryMode makes pgx transfer arrays in binary format without preparing the statement. A prepared
 // statement could keep a plan that was made while the table was empty.
 const BinaryMode = pgx.QueryExecModeCacheDescribe
