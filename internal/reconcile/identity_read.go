@@ -48,6 +48,10 @@ func readIdentity(ctx context.Context, conn *pg.Conn, reader ledger.Stream, outb
 		return nil, err
 	}
 
+	if id.recoveredLSN, err = catalog.ReadRecoveredLSN(ctx, conn); err != nil {
+		return nil, err
+	}
+
 	state, err := receipts.Source.State(ctx)
 	if err != nil {
 		return nil, err

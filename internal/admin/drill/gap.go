@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 const (
@@ -16,7 +17,7 @@ const (
 
 	// The drill numbers its events from 1, and stores the number as aggregate_version.
 	lastEventSQL = `
-		SELECT coalesce(max(aggregate_version), 0), pg_current_wal_insert_lsn()::text
+		SELECT coalesce(max(aggregate_version), 0), ` + statedb.InsertLSNSQL + `::text
 		FROM %s.outbox`
 
 	terminateWalsenderSQL = `

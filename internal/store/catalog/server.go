@@ -6,7 +6,9 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Provider is a managed PostgreSQL service, whose customers have no superuser. It is empty for any
@@ -62,24 +64,19 @@ type Server struct {
 	// HasForwarderRole reports whether the role that setup suggests, outbox_cdc, exists.
 	HasForwarderRole bool
 
-	// RecoveredLSN is where the last crash recovery or promotion ended, or zero after a normal start.
-	RecoveredLSN pglogrepl.LSN
-
 	// StartedAt and Now are on the server's clock.
 	StartedAt time.Time
 	Now       time.Time
 }
 
-// serverSQL takes the timeline from the name of the current WAL file, because the control file
-// reports a promotion only after the next checkpoint. On Amazon RDS, a role replaces the REPLICATION attribute.
+// serverSQL calls no function that reads the WAL, because Amazon Aurora refuses those until logical replication
+// is enabled. On Amazon RDS, a role replaces the REPLICATION attribute.
 const serverSQL = `
 	SELECT current_setting('server_version') AS version,
 	       current_setting('server_version_num')::int / 10000 AS major_version,
 	       system_identifier::text,
 	       pg_is_in_recovery() AS in_recovery,
-	       CASE WHEN pg_is_in_recovery() THEN 0
-	            ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint
-	       END AS timeline,
+	       CASE WHEN pg_is_in_recovery() THEN 0 ELSE ` + statedb.TimelineSQL + ` END AS timeline,
 	       current_database() AS database,
 	       current_user AS role,
 	       current_setting('wal_level') AS wal_level,
@@ -102,7 +99,6 @@ const serverSQL = `
 	            ELSE ''
 	       END AS provider,
 	       to_regrole('outbox_cdc') IS NOT NULL AS has_forwarder_role,
-	       coalesce(pg_last_wal_replay_lsn(), '0/0')::text AS recovered_lsn,
 	       pg_postmaster_start_time() AS started_at,
 	       clock_timestamp() AS now
 	FROM pg_control_system()`
@@ -110,6 +106,19 @@ const serverSQL = `
 // ReadServer describes the server that conn is connected to.
 func ReadServer(ctx context.Context, conn *pg.Conn) (Server, error) {
 	return queryOne[Server](ctx, conn, "read server settings", serverSQL)
+}
+
+const recoveredLSNSQL = `SELECT coalesce(pg_last_wal_replay_lsn(), '0/0')::text`
+
+// ReadRecoveredLSN returns where the last crash recovery or promotion ended. The result is zero after a normal
+// start, and if the server refuses to tell, as Amazon Aurora may. conn must not be in a transaction.
+func ReadRecoveredLSN(ctx context.Context, conn *pg.Conn) (pglogrepl.LSN, error) {
+	lsn, err := pg.QueryValue[pglogrepl.LSN](ctx, conn, "read the end of the last recovery", recoveredLSNSQL)
+	if err != nil && !fault.IsTransient(err) {
+		return 0, nil
+	}
+
+	return lsn, err
 }
 
 // ReplicationLimits are the settings that restrict replication.

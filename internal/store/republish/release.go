@@ -27,7 +27,7 @@ func (q Queue) RequestRelease(ctx context.Context) error {
 // requestReleaseSQL adds a request that follows every commit so far.
 const requestReleaseSQL = `
 	INSERT INTO {schema}.outbox_request (source, system_id, reason, not_before)
-	SELECT $1::text, ` + statedb.SystemIDSQL + `, 'release', pg_current_wal_insert_lsn() + 1`
+	SELECT $1::text, ` + statedb.SystemIDSQL + `, 'release', ` + statedb.InsertLSNSQL + ` + 1`
 
 func requestRelease(ctx context.Context, db statedb.DB) error {
 	return db.Exec(ctx, "request a release", requestReleaseSQL, db.Source)

@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Visitor receives the ID of an event, and the LSN of its commit.
@@ -104,7 +105,7 @@ func (dc *decodingConn) peek(ctx context.Context, conn *pg.Conn, outbox definiti
 const waitForAsyncCommitsSQL = `
 	SELECT pg_sleep(3 * setting::float8 / 1000)
 	FROM pg_settings
-	WHERE name = 'wal_writer_delay' AND pg_current_wal_flush_lsn() < pg_current_wal_insert_lsn()`
+	WHERE name = 'wal_writer_delay' AND pg_current_wal_flush_lsn() < ` + statedb.InsertLSNSQL
 
 // WaitForAsyncCommits blocks until a slot can see every transaction that has committed so far. A
 // slot reads only flushed WAL, whereas a row that was committed with synchronous_commit = off is

@@ -12,9 +12,21 @@ import (
 const (
 	SystemIDSQL = `(SELECT system_identifier::text FROM pg_control_system())`
 
-	// TimelineSQL takes the current timeline from the name of the WAL file, because the control file
-	// reports a promotion only after the next checkpoint.
-	TimelineSQL = `('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint`
+	// TimelineSQL is the current timeline of a primary. Between a promotion and the next checkpoint, only the
+	// minimum recovery point has the new timeline. That checkpoint clears the recovery point, so the recovery point
+	// is read first. See CreateEndOfRecoveryRecord and CreateCheckPoint in src/backend/access/transam/xlog.c.
+	//
+	// The name of the current WAL file has the timeline too, but Amazon Aurora may refuse pg_walfile_name.
+	TimelineSQL = `greatest(
+		(SELECT min_recovery_end_timeline FROM pg_control_recovery()),
+		(SELECT timeline_id FROM pg_control_checkpoint()))::bigint`
+
+	// InsertLSNSQL is an LSN after every commit so far, including the asynchronous ones that are still in memory.
+	// On Amazon Aurora, the insert position may belong to another sequence than the WAL, and a slot would never reach
+	// it. The expression therefore ignores an insert position that is not within 1 GiB of the write position.
+	InsertLSNSQL = `(
+		SELECT CASE WHEN inserted - written BETWEEN 0 AND 1 << 30 THEN inserted ELSE written END
+		FROM (SELECT pg_current_wal_insert_lsn() AS inserted, pg_current_wal_lsn() AS written) wal)`
 )
 
 // FlushedLSN returns an LSN at or after every flushed commit.
