@@ -13,7 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
 // StartOptions configure [App.Start].
@@ -138,7 +140,15 @@ func (a *App) setUpAndLoad(ctx context.Context, opts StartOptions) (definition.O
 		}
 	}
 
-	outbox, err := Run(ctx, a, Needs{}, func(op *Operation) (definition.Outbox, error) { return op.Outbox, nil })
+	outbox, err := Run(ctx, a, Needs{}, func(op *Operation) (definition.Outbox, error) {
+		server, err := catalog.ReadServer(ctx, op.Conn)
+		if err != nil {
+			return op.Outbox, err
+		}
+
+		// A session reads the WAL before it applies the other rules.
+		return op.Outbox, rules.WALLevel(server).Fault()
+	})
 	if err != nil {
 		return outbox, err
 	}

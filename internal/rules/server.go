@@ -4,16 +4,34 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// WALLevel reports a wal_level that does not permit logical decoding. Apply it before calling a function that reads the
+// WAL, because Amazon Aurora refuses those functions in that case, with an error that does not name the fix.
+func WALLevel(server catalog.Server) Findings {
+	required := "logical"
+
+	// From version 19, the server raises the effective level automatically while a logical slot exists.
+	if server.MajorVersion >= 19 {
+		required = "replica"
+	}
+
+	var fs Findings
+
+	if server.WALLevel != required && server.WALLevel != "logical" {
+		fs.Fail(fault.CodeServerWALLevel, SettingHint(server, "wal_level", pg.QuoteLiteral(required)),
+			"wal_level is %s, not %s; changing it requires a restart of PostgreSQL", server.WALLevel, required)
+	}
+
+	return fs
+}
+
 // checkServer reports the settings that prevent logical decoding, or make commits wait for it.
 func (fs *Findings) checkServer(server catalog.Server) {
-	if server.WALLevel != "logical" {
-		fs.Fail(fault.CodeServerWALLevel, SettingHint(server, "wal_level", "'logical'"),
-			"wal_level is %s, not logical; changing it requires a restart of PostgreSQL", server.WALLevel)
-	}
+	fs.Append(WALLevel(server)...)
 
 	// A wildcard matches every replication connection, including a forwarder's. The forwarder never confirms a
 	// commit ahead of the standby servers. But while it is confirming, PostgreSQL ignores the reply of a real

@@ -177,6 +177,10 @@ func (o *Observer) reloadAndInspect(ctx context.Context, conn *pg.Conn) (setup, 
 		return setup{}, err
 	}
 
+	if err := rules.WALLevel(installation.Server).Fault(); err != nil {
+		return setup{}, err
+	}
+
 	fingerprint, err := outboxtable.ReadFingerprint(ctx, conn, outbox)
 
 	return setup{installation: installation, fingerprint: fingerprint, at: time.Now()}, err

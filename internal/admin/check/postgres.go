@@ -77,7 +77,7 @@ func (c *fullCheck) readLastLeader(ctx context.Context) ledger.LeaderReport {
 
 // checkSynchronousStandbys reports what stops delivery under synchronous replication.
 func (c *fullCheck) checkSynchronousStandbys(ctx context.Context, leader ledger.LeaderReport) error {
-	if c.inst.Server.InRecovery {
+	if c.inst.Server.InRecovery || c.findings.Has(fault.CodeServerWALLevel) {
 		return nil
 	}
 

@@ -167,6 +167,8 @@ func hasValue[T comparable](nullable *T, value T) bool {
 
 // slotSQL returns JSON because the columns of the view depend on the server's version. Unlike other
 // clients, a forwarder has a write position without a flush position; see [replication.Stream.SendStatus].
+//
+// The end of the WAL is read only if the slot exists, because a server without logical decoding may refuse that.
 const slotSQL = `
 	WITH wal AS (
 		SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END AS end_lsn
@@ -174,11 +176,11 @@ const slotSQL = `
 	SELECT to_jsonb(slot) || jsonb_build_object(
 		'name', slot_name,
 		'exists', true,
-		'lag_bytes', pg_wal_lsn_diff(end_lsn, confirmed_flush_lsn)::bigint,
-		'retained_bytes', pg_wal_lsn_diff(end_lsn, restart_lsn)::bigint),
+		'lag_bytes', pg_wal_lsn_diff((TABLE wal), confirmed_flush_lsn)::bigint,
+		'retained_bytes', pg_wal_lsn_diff((TABLE wal), restart_lsn)::bigint),
 		current_database()::text,
 		coalesce((SELECT write_lsn FROM pg_stat_get_wal_senders() WHERE pid = active_pid AND flush_lsn IS NULL), '0/0')::text
-	FROM pg_replication_slots slot, wal
+	FROM pg_replication_slots slot
 	WHERE slot_name = $1`
 
 // Read returns a replication slot, or nil if it does not exist.

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"fmt"
+	"regexp"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
@@ -110,4 +111,33 @@ func TestSimulatedAuroraRecoversFromARestore(t *testing.T) {
 	o.waitMessageCount(8)
 	o.accept("orphaned")
 	o.waitVerdict("delivering", exitOK)
+}
+
+func TestSimulatedAuroraNamesTheParameterToSet(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+
+	// A cluster that is restored with the default parameter group has an outbox, but no logical replication.
+	server := testenv.CopyPostgres(t, map[string]string{"wal_level": "replica"})
+	restoredURL := server.NewDatabase(t)
+	command(t, "bash", "-c", `"$0" "$1" | psql -X "$2"`, server.Command(t.Context(), "pg_dump").Path, o.databaseURL, restoredURL)
+
+	o.databaseURL = restoredURL
+	o.bypassProxies()
+	o.exec("CREATE ROLE rds_replication")
+
+	for _, name := range []string{"pg_current_wal_lsn", "pg_current_wal_flush_lsn", "pg_current_wal_insert_lsn"} {
+		o.replaceFunction(name, "", "pg_lsn", "RAISE object_not_in_prerequisite_state USING MESSAGE = 'refused'")
+	}
+
+	for _, command := range []string{"setup", "check", "status", "wait", "verify", "recover"} {
+		program := o.run(command)
+		program.WaitExit(exitOperator, testenv.Timeout)
+		expectContains(t, program.Stdout()+program.Stderr(), "wal_level is replica", "rds.logical_replication")
+		expectNoOutput(t, program, regexp.MustCompile("refused"))
+	}
+
+	o.start().expectFailed("wal_level is replica", "rds.logical_replication")
 }
