@@ -34,9 +34,25 @@ func readIdentity(ctx context.Context, conn *pg.Conn, reader ledger.Stream, outb
 		return nil, err
 	}
 
+	newestReceipt, err := receipts.Log.Latest(ctx, ledger.AnyNumber)
+	if err != nil {
+		return nil, err
+	}
+
+	lastQueued, err := receipts.Queue.LastLocalPosition(ctx)
+	if err != nil {
+		return nil, err
+	}
+
 	// The server is read afterwards, so that its WAL contains every event that a running leader has published.
 	if id.server, err = catalog.ReadServer(ctx, conn); err != nil {
 		return nil, err
+	}
+
+	for _, stored := range []decode.Position{newestReceipt.Mark.PositionIn(id.server.SystemIdentifier), lastQueued} {
+		if stored.Timeline == id.server.Timeline {
+			id.storedLSN = max(id.storedLSN, stored.CommitLSN)
+		}
 	}
 
 	// A standby server is always behind, and nothing can be written to it.

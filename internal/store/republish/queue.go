@@ -115,8 +115,24 @@ const lastPositionSQL = `
 // LastPosition returns the highest position of a queued event, or the zero position. Positions of different
 // clusters are not comparable, so call [Queue.UnscheduleAfterUpgrade] first.
 func (q Queue) LastPosition(ctx context.Context) (decode.Position, error) {
+	return q.readPosition(ctx, lastPositionSQL)
+}
+
+const lastLocalPositionSQL = `
+	SELECT (SELECT last_position
+	        FROM (` + entriesSQL + `) entry
+	        WHERE last_position IS NOT NULL AND system_id = ` + statedb.SystemIDSQL + `
+	        ORDER BY last_position DESC
+	        LIMIT 1)`
+
+// LastLocalPosition is like [Queue.LastPosition], but ignores the events that another cluster has queued.
+func (q Queue) LastLocalPosition(ctx context.Context) (decode.Position, error) {
+	return q.readPosition(ctx, lastLocalPositionSQL)
+}
+
+func (q Queue) readPosition(ctx context.Context, query string) (decode.Position, error) {
 	var position []byte
-	if err := q.db.QueryRow(ctx, lastPositionSQL, q.db.Source).Scan(&position); err != nil {
+	if err := q.db.QueryRow(ctx, query, q.db.Source).Scan(&position); err != nil {
 		return decode.Position{}, fmt.Errorf("read queued events: %w", err)
 	}
 
