@@ -45,6 +45,8 @@ const (
 	migrateHint = "call inbox.Migrate first"
 	droppedHint = "if a table has been dropped, restore it, or delete the rows of inbox_migration before that"
 	grantsHint  = "the consumer's role needs full access to the inbox tables, and SELECT on inbox_migration"
+
+	rowSecurityHint = "disable it on the inbox tables, or add policies that give the consumer's role full access"
 )
 
 // Migrate creates or upgrades the inbox tables in the schema public, in one transaction. Every
@@ -100,9 +102,9 @@ UPDATE {schema}.inbox_dead_letter SET attempts = 0 WHERE false`
 // after any other failure, and returns nil if ctx is done first.
 func (s *store) checkSchema(ctx context.Context) error {
 	for s.waitForDatabase(ctx) {
-		version, err := s.readSchemaVersion(ctx)
+		version, mayBeHidden, err := s.readSchemaVersion(ctx)
 		if err == nil {
-			return s.checkSchemaVersion(version)
+			return s.checkSchemaVersion(version, mayBeHidden)
 		}
 
 		switch pg.SQLState(err) {
@@ -119,22 +121,31 @@ func (s *store) checkSchema(ctx context.Context) error {
 	return nil
 }
 
-// readSchemaVersion returns the recorded version, provided that all tables are usable.
-func (s *store) readSchemaVersion(ctx context.Context) (version int, err error) {
+// visibleVersionSQL also reports whether row-level security may hide the recorded migrations.
+const visibleVersionSQL = `
+SELECT coalesce(max(version), 0), row_security_active($1::text) FROM {schema}.inbox_migration`
+
+// readSchemaVersion returns the recorded version, provided that all tables are usable. If mayBeHidden is true,
+// the real version can be higher.
+func (s *store) readSchemaVersion(ctx context.Context) (version int, mayBeHidden bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
 	if _, err := s.pool.Exec(ctx, s.sql(probeTablesSQL)); err != nil {
-		return 0, err
+		return 0, false, err
 	}
 
-	err = s.pool.QueryRow(ctx, s.sql(schemaVersionSQL), unprepared).Scan(&version)
+	err = s.pool.QueryRow(ctx, s.sql(visibleVersionSQL), unprepared, s.sql("{schema}.inbox_migration")).Scan(&version, &mayBeHidden)
 
-	return version, err
+	return version, mayBeHidden, err
 }
 
-func (s *store) checkSchemaVersion(version int) error {
+func (s *store) checkSchemaVersion(version int, mayBeHidden bool) error {
 	latest := migrations.Inbox("").Latest()
+	if version < latest && mayBeHidden {
+		return fmt.Errorf("%w: row-level security hides the rows of inbox_migration: %s", ErrInvalidConfig, rowSecurityHint)
+	}
+
 	if version < latest {
 		return fmt.Errorf("%w: version %d, need %d: %s", ErrSchemaOutdated, version, latest, migrateHint)
 	}

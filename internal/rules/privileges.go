@@ -1,6 +1,10 @@
 package rules
 
 import (
+	"context"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -81,4 +85,22 @@ func DefaultGrants(grants []catalog.DefaultGrant) Findings {
 	}
 
 	return fs
+}
+
+// BlockedWriters warns about the roles that row-level security keeps from inserting events, although they have been
+// granted INSERT. Some providers enable row-level security on every new table.
+func BlockedWriters(ctx context.Context, conn *pg.Conn, table decode.TableName) (Findings, error) {
+	roles, err := catalog.ReadBlockedWriters(ctx, conn, table)
+
+	var fs Findings
+
+	for _, role := range roles {
+		policy := pg.ReadableIdentifier("insert_as_" + strings.Trim(role, `"`))
+		fix := AsOwner("CREATE POLICY %s ON %s FOR INSERT TO %s WITH CHECK (true)", policy, catalog.SQLName(table), role)
+
+		fs.Warn(fault.CodeTableRowSecurity, fix+", if that role writes events; otherwise revoke its INSERT privilege",
+			"row-level security on table %s keeps role %s from inserting events", table, role)
+	}
+
+	return fs, err
 }

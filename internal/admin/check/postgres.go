@@ -108,6 +108,13 @@ func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
 	if err := c.findings.reportWriters(ctx, c.conn, c.Outbox.Table); err != nil {
 		return err
 	}
+
+	blocked, err := rules.BlockedWriters(ctx, c.conn, c.Outbox.Table)
+	if err != nil {
+		return err
+	}
+	c.findings.Append(blocked...)
+
 	if err := c.findings.checkExposure(ctx, c.conn, c.Outbox); err != nil {
 		return err
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgerrcode"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -31,6 +32,13 @@ func (p *Planner) Apply(ctx context.Context, report func(Action)) error {
 	after, err := NewPlanner(ctx, p.conn, p.nats, p.opts)
 	if err != nil {
 		return err
+	}
+
+	// An event trigger may have enabled row-level security on the new table.
+	for _, warning := range after.Plan.Findings.Warnings() {
+		if warning.Code == fault.CodeTableRowSecurity && !slices.Contains(p.Plan.Findings, warning) {
+			p.Plan.Findings.Append(warning)
+		}
 	}
 
 	isStreamOmitted := p.stream.action == nil

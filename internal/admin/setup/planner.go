@@ -104,11 +104,11 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		return nil, err
 	}
 
-	return p, p.warnIfWALIsUnlimited(ctx)
+	return p, p.addWarnings(ctx)
 }
 
-// warnIfWALIsUnlimited adds its warning only to a plan that can be applied, so that it does not distract from a failure.
-func (p *Planner) warnIfWALIsUnlimited(ctx context.Context) error {
+// addWarnings adds its warnings only to a plan that can be applied, so that they do not distract from a failure.
+func (p *Planner) addWarnings(ctx context.Context) error {
 	if len(p.Plan.Findings.Failures()) > 0 {
 		return nil
 	}
@@ -118,7 +118,12 @@ func (p *Planner) warnIfWALIsUnlimited(ctx context.Context) error {
 		return err
 	}
 
-	p.Plan.Findings = slices.Concat(rules.SlotWALLimit(p.Plan.Server, limits), p.Plan.Findings).For(rules.Setup)
+	blocked, err := rules.BlockedWriters(ctx, p.conn, p.opts.Table)
+	if err != nil {
+		return err
+	}
+
+	p.Plan.Findings = slices.Concat(rules.SlotWALLimit(p.Plan.Server, limits), p.Plan.Findings, blocked).For(rules.Setup)
 
 	return nil
 }

@@ -77,3 +77,25 @@ func ReadWriters(ctx context.Context, conn *pg.Conn, table, outbox decode.TableN
 		"outbox_table":  outbox.Name,
 	})
 }
+
+// blockedWritersSQL takes the schema ($1) and the name ($2) of a table. It lists the roles that have been granted
+// INSERT, that row-level security applies to, and that no permissive policy for INSERT covers. PUBLIC is not in
+// pg_roles, and so is never listed.
+const blockedWritersSQL = `
+	SELECT coalesce(array_agg(DISTINCT quote_ident(r.rolname)), '{}')
+	FROM pg_class t
+	CROSS JOIN aclexplode(coalesce(t.relacl, acldefault('r', t.relowner))) acl
+	JOIN pg_roles r ON r.oid = acl.grantee
+	WHERE t.relnamespace = to_regnamespace(quote_ident($1)) AND t.relname = $2
+	  AND t.relrowsecurity AND acl.privilege_type = 'INSERT'
+	  AND NOT (r.rolsuper OR r.rolbypassrls)
+	  AND (t.relforcerowsecurity OR NOT pg_has_role(r.oid, t.relowner, 'USAGE'))
+	  AND NOT EXISTS (SELECT FROM pg_policy, unnest(polroles) covered
+	                  WHERE polrelid = t.oid AND polpermissive AND polcmd IN ('a', '*')
+	                    AND CASE covered WHEN 0 THEN true ELSE pg_has_role(r.oid, covered, 'USAGE') END)`
+
+// ReadBlockedWriters returns the roles that may insert into a table, but whose every row is rejected by row-level
+// security. They are written as in SQL.
+func ReadBlockedWriters(ctx context.Context, conn *pg.Conn, table decode.TableName) ([]string, error) {
+	return pg.QueryValue[[]string](ctx, conn, "read the policies of "+table.String(), blockedWritersSQL, table.Schema, table.Name)
+}
