@@ -44,3 +44,35 @@ func TestWriterBlockedByRowSecurityIsNamed(t *testing.T) {
 		t.Errorf("the warning remains in spite of the policy:\n%s", stdout)
 	}
 }
+
+func TestSetupSaysHowToKeepTheBackupWorking(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	env := newEnvironment(t)
+	role := testenv.UniqueName("backup")
+	env.exec(t, "CREATE ROLE "+role+" LOGIN")
+
+	dump := func() error {
+		return testenv.Postgres(t).Command(t.Context(), "pg_dump", testenv.WithUser(t, env["DATABASE_URL"], role, "")).Run()
+	}
+
+	stdout, _ := env.run(t, 0, "setup")
+	if dump() == nil {
+		t.Fatal("the role can read the new schema without a grant")
+	}
+
+	grant := regexp.MustCompile(`backups: .*(GRANT .*;)`).FindStringSubmatch(stdout)
+	if grant == nil {
+		t.Fatalf("setup does not mention backups:\n%s", stdout)
+	}
+
+	env.exec(t, strings.ReplaceAll(grant[1], "ROLE", role))
+	if err := dump(); err != nil {
+		t.Errorf("pg_dump fails in spite of the grant: %v", err)
+	}
+
+	if stdout, _ := env.run(t, 0, "setup"); strings.Contains(stdout, "backups") {
+		t.Errorf("a repeated setup mentions backups again:\n%s", stdout)
+	}
+}

@@ -133,6 +133,11 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	if isApplied {
 		document["remaining_grants"] = plan.RemainingGrants
 		document["next"] = plan.NextStep()
+
+		if note := plan.BackupNote(); note != "" {
+			document["backups"] = note
+			text.WriteString("backups: " + note + "\n")
+		}
 	}
 
 	if err := inv.out.printResult(document, text.String()); err != nil {

@@ -25,6 +25,9 @@ type Plan struct {
 	// RemainingGrants are the statements for Options.Grant that Apply was not permitted to run.
 	RemainingGrants []string
 
+	// createsStateTables means that the state schema does not have the forwarder's tables yet.
+	createsStateTables bool
+
 	// isGranteeMissing means that a script has to create the forwarder's role.
 	isGranteeMissing bool
 
@@ -36,6 +39,17 @@ type Plan struct {
 
 	// streamSubjects are the subjects that the stream has or will have.
 	streamSubjects []string
+}
+
+// BackupNote says what keeps pg_dump working after the plan has been applied, or is empty if nothing changes.
+// Only the owner can read the new state schema, because setup revokes the default privileges on it.
+func (p *Plan) BackupNote() string {
+	if !p.createsStateTables {
+		return ""
+	}
+
+	return "pg_dump must now be able to read schema " + p.opts.StateSchema +
+		"; unless its role is a superuser or the owner, run: GRANT pg_read_all_data TO ROLE;"
 }
 
 // NextStep returns the command that follows a successful [Planner.Apply].

@@ -68,8 +68,9 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		Actions: []*Action{},
 		opts:    opts,
 
-		RemainingGrants: []string{},
-		isSlotInUse:     inst.Slot != nil && inst.Slot.ActivePID != nil,
+		RemainingGrants:    []string{},
+		createsStateTables: inst.Schema.Version == 0,
+		isSlotInUse:        inst.Slot != nil && inst.Slot.ActivePID != nil,
 	}
 	p := &Planner{Plan: plan, opts: opts, migrations: inst.Schema.Set, conn: conn, nats: nats, others: others}
 

@@ -44,6 +44,10 @@ func (p *Plan) Script() string {
 		fmt.Fprintln(&script, statement)
 	}
 
+	if note := p.BackupNote(); note != "" {
+		fmt.Fprintf(&script, "-- %s\n", note)
+	}
+
 	script.WriteString(producerNotes(p.opts.Outbox))
 	script.WriteString(ConsumerNotes(p.opts.Table.Schema))
 
