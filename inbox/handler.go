@@ -17,6 +17,9 @@ import (
 // nil, its writes are committed. If it returns an error or panics, they are rolled back and the
 // event is retried, unless the error is [Permanent].
 //
+// A Handler should run all its statements in tx. Each running handler occupies a connection, so handlers that
+// also use the pool can exhaust it, and then wait for each other until Config.HandlerTimeout.
+//
 // A Handler may use savepoints, but must not commit or roll back tx, or use it after returning. It
 // must be safe for concurrent use, even with one worker, because dead letters are retried alongside
 // the workers. It must return once ctx is done; see [ErrHandlerStuck].

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
@@ -172,4 +173,33 @@ func TestBlockedSchemaCheckIsReportedAndRetried(t *testing.T) {
 
 	must(t, tx.Rollback(f.ctx()))
 	f.expectOnce(1)
+}
+
+func TestExhaustedPoolIsNotBlamedOnTheDatabase(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	f := newFixture(t)
+	pool := f.pool()
+	r := f.runOn(pool, writeEffect, Config{})
+	r.waitLogged("handling events")
+
+	var held []*pgxpool.Conn
+	for range pool.Config().MaxConns {
+		conn, err := pool.Acquire(t.Context())
+		must(t, err)
+		t.Cleanup(conn.Release)
+
+		held = append(held, conn)
+	}
+
+	f.publishRange(1, 1)
+	r.waitLogged("the pool has no free connection")
+
+	for _, conn := range held {
+		conn.Release()
+	}
+
+	f.expectOnce(1)
+	r.expectNotLogged("the database cannot be used: handling is paused")
 }

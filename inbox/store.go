@@ -74,7 +74,7 @@ func (s *store) waitForDatabase(ctx context.Context) bool {
 
 		hasFailed := err != nil && ctx.Err() == nil
 		if hasFailed && s.databaseDown.CompareAndSwap(false, true) {
-			s.cfg.Logger.Warn("the database cannot be used: handling is paused", "error", err)
+			s.logPause(err)
 		}
 
 		return err
@@ -85,6 +85,20 @@ func (s *store) waitForDatabase(ctx context.Context) bool {
 	}
 
 	return err == nil
+}
+
+// logPause logs why the database could not be probed. If the pool is exhausted, the probe has never reached the server.
+func (s *store) logPause(err error) {
+	stat := s.pool.Stat()
+
+	if isExhausted := stat.AcquiredConns() == stat.MaxConns(); isExhausted && errors.Is(err, context.DeadlineExceeded) {
+		s.cfg.Logger.Warn("the pool has no free connection: handling is paused", "connections", stat.MaxConns(),
+			"hint", "let handlers use their transaction instead of the pool, or raise pool_max_conns")
+
+		return
+	}
+
+	s.cfg.Logger.Warn("the database cannot be used: handling is paused", "error", err)
 }
 
 // retry calls fn until it succeeds, ctx is done, or it has been called maxTries times, which may be
