@@ -96,7 +96,7 @@ func (inv *invoker) callHandler(ctx context.Context, tx pgx.Tx, event Event) err
 	guarded := &guardedTx{Tx: tx}
 	start := time.Now()
 	err := callWithRecover(ctx, inv.handler, guarded, event)
-	inv.metrics.handlerDuration.Observe(time.Since(start).Seconds())
+	inv.metrics.addHandlerCall(time.Since(start))
 
 	if err == nil {
 		err = guarded.checkCommittable()

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -412,16 +411,15 @@ func TestStallIsReportedWithItsReason(t *testing.T) {
 			f.publishRange(1, 1)
 			handler, end := stall(f)
 
-			registry := prometheus.NewRegistry()
-			r := f.runOn(f.pool("lock_timeout=10ms"), handler, Config{MaxAttempts: 1000, Registerer: registry})
+			r := f.runOn(f.pool("lock_timeout=10ms"), handler, Config{MaxAttempts: 1000})
 
 			r.waitLogged(stallCauses[reason])
-			waitUntil(t, "the metric has the reason", func() bool { return gather(t, registry, "billing")[string(reason)] == 1 })
+			waitUntil(t, "the statistics have the reason", func() bool { return r.Stats().Stalled[string(reason)] })
 
 			end()
 			r.waitLogged("no longer stalled")
-			if value := gather(t, registry, "billing")[string(reason)]; value != 0 {
-				t.Errorf("the metric is still %v", value)
+			if r.Stats().Stalled[string(reason)] {
+				t.Error("the statistics still report the stall")
 			}
 		})
 	}

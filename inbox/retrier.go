@@ -81,7 +81,7 @@ WHERE consumer = $1 AND stream = $3 AND resolved_at IS NULL`
 // reportDeadLetters updates the dead letter gauge, and warns of retries that should have finished by now.
 func (r *retrier) reportDeadLetters(ctx context.Context, unfinishedLog *rate.Sometimes) {
 	var (
-		unresolved float64
+		unresolved int64
 		unfinished []int64
 	)
 
@@ -95,7 +95,7 @@ func (r *retrier) reportDeadLetters(ctx context.Context, unfinishedLog *rate.Som
 		return // The next poll reports an outage.
 	}
 
-	r.metrics.deadLetters.Set(unresolved)
+	r.metrics.setDeadLetters(unresolved)
 
 	if len(unfinished) > 0 {
 		unfinishedLog.Do(func() {

@@ -3,8 +3,6 @@ package inbox
 import (
 	"testing"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -34,12 +32,11 @@ func TestRetryStaysWithItsStream(t *testing.T) {
 		const openSQL = "SELECT stream FROM inbox_dead_letter WHERE resolved_at IS NULL"
 
 		// The earlier request is neither taken by this consumer, nor in its way.
-		cfg := Config{Registerer: prometheus.NewRegistry()}
 		orders.exec(requestRetrySQL)
-		refunds.run(writeEffect, cfg).waitLogged("dead letter handled")
+		refunds.run(writeEffect, Config{}).waitLogged("dead letter handled")
 		orders.expectQuery(orders.stream, openSQL)
 
-		orders.run(writeEffect, cfg)
+		orders.run(writeEffect, Config{})
 		orders.eventually("", openSQL)
 	})
 }

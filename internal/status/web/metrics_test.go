@@ -178,7 +178,7 @@ func TestDashboardAndAlertsNameOnlyRealMetrics(t *testing.T) {
 	exported := metricName.FindAllString(scrapeOf(fullDocument()), -1)
 	exported = append(exported, "outbox_cdc_state")
 
-	// Package inbox has tests for the names of its own metrics.
+	// Package inboxprom has tests for the names of its own metrics.
 	exported = append(exported, "outbox_cdc_inbox_stalled", "outbox_cdc_inbox_dead_letters", "outbox_cdc_inbox_events_total",
 		"outbox_cdc_inbox_handler_seconds_bucket", "outbox_cdc_inbox_held_messages")
 

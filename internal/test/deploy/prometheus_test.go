@@ -25,6 +25,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/outbox-cdc/outbox-cdc/inbox"
+	"github.com/outbox-cdc/outbox-cdc/inbox/inboxprom"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -128,8 +129,9 @@ func startConsumer(t *testing.T, f forwarder) (address string) {
 	t.Cleanup(server.Close)
 
 	ignore := func(context.Context, pgx.Tx, inbox.Event) error { return nil }
-	consumer, err := inbox.New(pool, js, ignore, inbox.Config{Name: "billing", Registerer: registry})
+	consumer, err := inbox.New(pool, js, ignore, inbox.Config{Name: "billing"})
 	must(t, err)
+	registry.MustRegister(inboxprom.NewCollector(consumer))
 
 	done := make(chan error, 1)
 	go func() { done <- consumer.Run(t.Context()) }()
