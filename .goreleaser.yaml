@@ -7,6 +7,10 @@ env:
   # The image's name without a tag. The workflow sets one that includes the registry.
   - IMAGE={{ envOrDefault "IMAGE" "outbox-cdc" }}
 
+# These tags belong to the Go module in the directory outbox, which needs no build.
+git:
+  ignore_tags: ["outbox/*"]
+
 before:
   hooks:
     - make completions

@@ -11,7 +11,9 @@ export GOFLAGS += -gcflags=all=-dwarf=false
 
 BIN     := bin/outbox-cdc
 MODULE  := github.com/outbox-cdc/outbox-cdc
-VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
+# Package outbox is a module of its own, and examples/shop has what needs both modules.
+MODULE_DIRS := . outbox examples/shop
+VERSION ?= $(shell git describe --tags --match 'v*' --always --dirty 2>/dev/null || echo unknown)
 # Stamp the commit only if git can read the repository. It cannot in a source archive, or when the
 # directory belongs to another user.
 VCS     := $(shell git rev-parse --verify --quiet HEAD >/dev/null 2>&1 && echo auto || echo false)
@@ -57,6 +59,7 @@ build: ## build the static binary bin/outbox-cdc
 .PHONY: examples
 examples: build ## build the example programs into bin
 	@go build -buildvcs=$(VCS) -o bin/ ./examples/...
+	@go build -C examples/shop -buildvcs=$(VCS) -o $(CURDIR)/bin/ ./...
 
 .PHONY: demo
 demo: ## run orders, outbox-cdc and billing locally; ORDERS=1000, CHAOS=1
@@ -68,6 +71,7 @@ test-quick: ## test the packages that need no servers, in seconds
 	@packages=$$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' ./... | \
 		awk '/testing/ && !/\/testenv/ { print $$1 }'); \
 	go test $$packages
+	@go test -C outbox ./...
 
 .PHONY: test
 test: ## run the essential tests against real servers, in 4 minutes; select any with TEST_FLAGS='-run TestName'
@@ -148,16 +152,18 @@ lint: $(GOLANGCI) ## check gofmt, go mod tidy and golangci-lint
 	@failed=0; \
 	unformatted=$$(gofmt -l .); \
 	[ -z "$$unformatted" ] || { printf 'gofmt would change:\n%s\nhint: make fix\n' "$$unformatted"; failed=1; }; \
-	go mod tidy -diff || { echo 'hint: go mod tidy'; failed=1; }; \
-	go mod verify || failed=1; \
 	$(GOLANGCI) config verify || failed=1; \
-	$(GOLANGCI) run ./... || failed=1; \
+	go mod verify || failed=1; \
+	for dir in $(MODULE_DIRS); do \
+		go mod -C $$dir tidy -diff || { echo "hint: go mod -C $$dir tidy"; failed=1; }; \
+		(cd $$dir && $(CURDIR)/$(GOLANGCI) run ./...) || failed=1; \
+	done; \
 	exit $$failed
 
 .PHONY: fix
 fix: $(GOLANGCI) ## apply automatic formatting and lint fixes
 	@gofmt -w .
-	@$(GOLANGCI) run --fix ./...
+	@for dir in $(MODULE_DIRS); do (cd $$dir && $(CURDIR)/$(GOLANGCI) run --fix ./...); done
 
 .PHONY: vuln
 vuln: ## scan reachable code for known vulnerabilities; VULN_REQUIRED=1 fails if it cannot
@@ -165,8 +171,8 @@ vuln: ## scan reachable code for known vulnerabilities; VULN_REQUIRED=1 fails if
 
 .PHONY: bench
 bench: bench-forwarder ## compare the forwarder, outbox and inbox with bare loops; see docs/design/performance.md
-	@go test -run '^$$' -bench Append -benchtime 2s -timeout 10m ./outbox
-	@go test -run '^$$' -bench InsertCost -benchtime 1x -timeout 20m ./outbox
+	@go test -C examples/shop -run '^$$' -bench Append -benchtime 2s -timeout 10m ./test
+	@go test -C examples/shop -run '^$$' -bench InsertCost -benchtime 1x -timeout 20m ./test
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
 
 .PHONY: bench-forwarder

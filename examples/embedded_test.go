@@ -22,7 +22,7 @@ func TestEmbeddedSurvivesAKilledLeader(t *testing.T) {
 	testenv.Slow(t)
 
 	binary := filepath.Join(t.TempDir(), "embedded")
-	if out, err := testenv.Go("build", "-ldflags=-w", "-o", binary, "./embedded").CombinedOutput(); err != nil {
+	if out, err := testenv.Go("build", "-C", "shop", "-ldflags=-w", "-o", binary, "./embedded").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 

@@ -114,7 +114,7 @@ func newProducer(t *testing.T, name string) producer {
 		cd "$DIR"
 		cp -R "$producers/$NAME/." "$producers/go.mod" "$producers/package.json" .
 		ln -s "$producers/node_modules" .
-		go mod edit -replace "github.com/outbox-cdc/outbox-cdc=$ROOT"`
+		go mod edit -replace "github.com/outbox-cdc/outbox-cdc/outbox=$ROOT/outbox"`
 
 	testenv.RunCommand(t, testenv.Command{
 		Path: "bash",

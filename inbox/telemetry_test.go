@@ -1,11 +1,11 @@
 package inbox
 
 import (
-	"time"
 	"context"
 	"fmt"
 	"maps"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"go.opentelemetry.io/otel/trace"

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
-	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
 )
 
 // Append inserts events into public.outbox, in order and with a single statement, and returns their
@@ -86,8 +86,7 @@ func (t Table) insert(ctx context.Context, events []Event, exec func(statement, 
 
 // encodeRows fills in the defaults of events and encodes them as a JSON array. It also returns their IDs.
 func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
-	traceContext := propagation.MapCarrier{}
-	propagation.TraceContext{}.Inject(ctx, traceContext)
+	span := trace.SpanContextFromContext(ctx)
 
 	ids := make([]string, len(events))
 
@@ -101,7 +100,10 @@ func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
 		}
 		event.ID = id
 
-		event.Traceparent = cmp.Or(event.Traceparent, traceContext.Get("traceparent"))
+		if event.Traceparent == "" && span.IsValid() {
+			event = event.withTraceContext(span)
+		}
+
 		ids[i] = event.ID
 
 		row, err := event.marshal()

@@ -53,7 +53,8 @@ func findRejected(err error, events []Event, ids []string) (index int, found boo
 
 // errorDetail returns the detail of a PostgreSQL error, as far as the driver exposes it.
 func errorDetail(err error) string {
-	if pgxErr, ok := errors.AsType[*pgconn.PgError](err); ok {
+	var pgxErr *pgconn.PgError
+	if errors.As(err, &pgxErr) {
 		return pgxErr.Detail
 	}
 

@@ -11,8 +11,9 @@ import (
 	"unicode/utf8"
 
 	"github.com/google/uuid"
+	"go.opentelemetry.io/otel/trace"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+	"github.com/outbox-cdc/outbox-cdc/outbox/internal/wire"
 )
 
 // Event is a row of the outbox table. Its JSON keys are the column names. AggregateType, AggregateID
@@ -70,6 +71,14 @@ func canonicalID(id string) (string, error) {
 	}
 
 	return parsed.String(), nil
+}
+
+// withTraceContext returns the event with the W3C trace context of a span. OpenTelemetry's package propagation could
+// format that too, but would link net/http into every producer.
+func (e Event) withTraceContext(span trace.SpanContext) Event {
+	e.Traceparent = fmt.Sprintf("00-%s-%s-%s", span.TraceID(), span.SpanID(), span.TraceFlags()&trace.FlagsSampled)
+
+	return e
 }
 
 // marshal validates the event and encodes it as a single line of JSON.

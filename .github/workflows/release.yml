@@ -31,6 +31,9 @@ jobs:
         if: ${{ !contains(github.ref_name, '-') }}
         run: grep -E "^## ${GITHUB_REF_NAME#v} \([0-9]{4}-[0-9]{2}-[0-9]{2}\)$" CHANGELOG.md
 
+      - name: Check that module outbox has the same version
+        run: test "$(git rev-parse "outbox/$GITHUB_REF_NAME^{commit}")" = "$(git rev-parse HEAD)"
+
       - name: Name the image
         run: echo "IMAGE=${REGISTRY:?set this repository variable; see CONTRIBUTING.md}/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
 
@@ -52,3 +55,4 @@ jobs:
           args: release --clean
         env:
           GITHUB_TOKEN: ${{ github.token }}
+          GORELEASER_CURRENT_TAG: ${{ github.ref_name }} # The commit also has the tag of module outbox.

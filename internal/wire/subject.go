@@ -1,45 +1,6 @@
 package wire
 
-import (
-	"strings"
-	"unicode/utf8"
-)
-
-// MaxSubjectBytes keeps a subject well below the server's limit on a protocol line.
-const MaxSubjectBytes = 1024
-
-// InvalidSubject returns what is wrong with the syntax of a subject to publish to, or "" if it is
-// valid. See also [MaxSubjectBytes] and [ReservedSubject].
-func InvalidSubject(subject string) string {
-	if subject == "" {
-		return "it is empty"
-	}
-
-	for i := range len(subject) {
-		switch c := subject[i]; {
-		case c == '.':
-			isAtEdge := i == 0 || i == len(subject)-1
-			if isAtEdge || subject[i-1] == '.' {
-				return "it has an empty token"
-			}
-		case c == ' ' || isASCIIControl(c):
-			return "it contains a space or a control character"
-		case c == '*' || c == '>':
-			return "it contains a wildcard"
-		}
-	}
-
-	if !utf8.ValidString(subject) {
-		return "it is not valid UTF-8"
-	}
-
-	return ""
-}
-
-// ReservedSubject reports whether a subject could reach the server's API or a client's inbox.
-func ReservedSubject(subject string) bool {
-	return strings.HasPrefix(subject, "$") || strings.HasPrefix(subject, "_INBOX")
-}
+import "strings"
 
 // nats-server exports equivalents of the next two functions, but importing it would add the whole
 // server to every program that uses this module's libraries. The tests compare the two.

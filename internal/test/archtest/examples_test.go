@@ -24,7 +24,7 @@ func TestExampleConsumersSelectTheirSubjects(t *testing.T) {
 func TestExampleConsumersExitWithoutClosingTheirPool(t *testing.T) {
 	t.Parallel()
 
-	for _, pattern := range []string{"examples/*/*.go", "inbox/example_test.go", "inbox/doc.go", "docs/guides/*.md"} {
+	for _, pattern := range []string{"examples/*/*.go", "examples/shop/*/*.go", "inbox/example_test.go", "inbox/doc.go", "docs/guides/*.md"} {
 		paths, err := filepath.Glob(filepath.Join("..", "..", "..", pattern))
 		if err != nil || len(paths) == 0 {
 			t.Fatalf("found no file for %s: %v", pattern, err)

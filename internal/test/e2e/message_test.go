@@ -4,17 +4,14 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/inbox"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
-	producer "github.com/outbox-cdc/outbox-cdc/outbox"
 )
 
 func TestMessageIsByteExactInEachFormat(t *testing.T) {
@@ -317,44 +314,32 @@ func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 	})
 }
 
-// The events are at the limits of what package outbox accepts. None may be treated as poison.
+// The events are at the limits of the rules that package outbox applies too. None may be treated as poison.
 func TestEventsAcceptedByAppendArePublished(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	const appendEvent = `
-		SELECT outbox_append('order', '2', 'placed', '{"n": 1}', topic => $1, headers => $2, traceparent => $3)`
+	const (
+		specialCharactersSQL = `SELECT outbox_append('.a..b.', E'\r\n\x7f', E'* > \t')::text`
+
+		largestValuesSQL = `
+			SELECT outbox_append('order', '1', 'placed', '{"n": 9007199254740993.10}', aggregate_version => 9223372036854775807,
+			                     topic => $1, headers => $2::text::jsonb, traceparent => $3)::text`
+	)
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	longestTopic := o.stream + "." + strings.Repeat("ä", (1024-len(o.stream)-1)/2)
-	headers := map[string]string{
+
+	headers, err := json.Marshal(map[string]string{
 		"a":              strings.Repeat("x", 60_000),
 		"!#$%&'*+.^_`|~": " <&>\r\n ",
-	}
-	specialCharacters := producer.Event{AggregateType: ".a..b.", AggregateID: "\r\n\x7f", Type: "* > \t"}
-	largestValues := producer.Event{
-		AggregateType:    "order",
-		AggregateID:      "1",
-		AggregateVersion: math.MaxInt64,
-		Type:             "placed",
-		Topic:            longestTopic,
-		Traceparent:      goldenTrace,
-		Headers:          headers,
-		Payload:          json.RawMessage(`{"n": 9007199254740993.10}`),
-	}
-
-	ctx := testenv.Context(t, testenv.Timeout)
-	err := pgx.BeginFunc(ctx, o.connect(), func(tx pgx.Tx) error {
-		if _, err := producer.Append(ctx, tx, specialCharacters, largestValues); err != nil {
-			return err
-		}
-
-		_, err := tx.Exec(ctx, appendEvent, longestTopic, headers, goldenTrace)
-		return err
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
+	o.query(specialCharactersSQL)
+	o.query(largestValuesSQL, longestTopic, string(headers), goldenTrace)
 
 	o.update("--format", "payload")
 	o.startStreaming()

@@ -18,7 +18,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
-	producer "github.com/outbox-cdc/outbox-cdc/outbox"
 )
 
 // chain is a system with producers and consumers. Both keep a record of their events, because the
@@ -152,6 +151,12 @@ func (c *chain) startProducers() (stop func()) {
 	return stop
 }
 
+type producedEvent struct {
+	aggregateID string
+	version     int64
+	payload     string
+}
+
 // produce writes to ten aggregates of its own until ctx is canceled. Their versions only increase.
 func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
 	var version int64
@@ -160,15 +165,13 @@ func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
 	nextAt := time.Now()
 
 	for ctx.Err() == nil {
-		events := make([]producer.Event, 1+rand.IntN(5))
+		events := make([]producedEvent, 1+rand.IntN(5))
 		for i := range events {
 			version++
-			events[i] = producer.Event{
-				AggregateType:    "order",
-				AggregateID:      fmt.Sprintf("%d-%d", id, rand.IntN(10)),
-				AggregateVersion: version,
-				Type:             "changed",
-				Payload:          strings.Repeat("x", rand.IntN(400)),
+			events[i] = producedEvent{
+				aggregateID: fmt.Sprintf("%d-%d", id, rand.IntN(10)),
+				version:     version,
+				payload:     strings.Repeat("x", rand.IntN(400)),
 			}
 		}
 
@@ -182,17 +185,14 @@ func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
 }
 
 // appendEvents appends and records events in one transaction, which it sometimes rolls back.
-func appendEvents(ctx context.Context, pool *pgxpool.Pool, events []producer.Event) error {
-	const recordSQL = "INSERT INTO produced (event_id, aggregate_id, version) VALUES ($1, $2, $3)"
+func appendEvents(ctx context.Context, pool *pgxpool.Pool, events []producedEvent) error {
+	const appendSQL = `
+		INSERT INTO produced (event_id, aggregate_id, version)
+		VALUES (outbox_append('order', $1, 'changed', to_jsonb($3::text), aggregate_version => $2), $1, $2)`
 
 	return pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
-		ids, err := producer.Append(ctx, tx, events...)
-		if err != nil {
-			return err
-		}
-
-		for i, event := range events {
-			if _, err := tx.Exec(ctx, recordSQL, ids[i], event.AggregateID, event.AggregateVersion); err != nil {
+		for _, event := range events {
+			if _, err := tx.Exec(ctx, appendSQL, event.aggregateID, event.version, event.payload); err != nil {
 				return err
 			}
 		}

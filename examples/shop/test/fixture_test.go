@@ -1,4 +1,4 @@
-package outbox_test
+package test
 
 import (
 	"database/sql"
@@ -94,7 +94,7 @@ func withSQL(t *testing.T, db *sql.DB) appendFunc {
 		if err != nil {
 			return nil, err
 		}
-		defer tx.Rollback() //nolint:errcheck // This is a no-op after the commit.
+		defer tx.Rollback() // This is a no-op after the commit.
 
 		ids, err := table.AppendSQL(t.Context(), tx, events...)
 		if err != nil {
