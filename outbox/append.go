@@ -22,8 +22,17 @@ func Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]string, error) {
 }
 
 // AppendSQL is like [Append], but for database/sql. It supports the pgx and lib/pq drivers.
-func AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]string, error) {
+func AppendSQL(ctx context.Context, tx SQLTx, events ...Event) ([]string, error) {
 	return Table{}.AppendSQL(ctx, tx, events...)
+}
+
+// SQLTx is a transaction of database/sql. It is implemented by *sql.Tx, and by the wrappers of libraries such as sqlx
+// and GORM. Commit and Rollback are never called. They only rule out a *sql.DB, with which the events would be
+// committed without the application's own changes.
+type SQLTx interface {
+	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
+	Commit() error
+	Rollback() error
 }
 
 // Table identifies an outbox table. Its names are case-sensitive and must not be quoted.
@@ -44,7 +53,7 @@ func (t Table) Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]string
 }
 
 // AppendSQL is like the function [AppendSQL], but inserts into t.
-func (t Table) AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]string, error) {
+func (t Table) AppendSQL(ctx context.Context, tx SQLTx, events ...Event) ([]string, error) {
 	return t.insert(ctx, events, func(statement, rows string) error {
 		_, err := tx.ExecContext(ctx, statement, rows)
 		return err
