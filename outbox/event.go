@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"strconv"
 	"time"
 	"unicode/utf16"
@@ -52,7 +53,7 @@ type Event struct {
 	Headers map[string]string `json:"headers,omitempty"`
 
 	// Traceparent is the W3C trace context. Defaults to that of the OpenTelemetry span in the
-	// context passed to Append, if there is one.
+	// context passed to Append, if there is one. That span's trace state then becomes the header tracestate.
 	Traceparent string `json:"traceparent,omitzero"`
 
 	// OccurredAt is stored with microsecond precision. Defaults to the start of the transaction.
@@ -77,6 +78,13 @@ func canonicalID(id string) (string, error) {
 // format that too, but would link net/http into every producer.
 func (e Event) withTraceContext(span trace.SpanContext) Event {
 	e.Traceparent = fmt.Sprintf("00-%s-%s-%s", span.TraceID(), span.SpanID(), span.TraceFlags()&trace.FlagsSampled)
+
+	// The map belongs to the caller, and the caller's own tracestate takes precedence.
+	if state := span.TraceState().String(); state != "" {
+		headers := map[string]string{"tracestate": state}
+		maps.Copy(headers, e.Headers)
+		e.Headers = headers
+	}
 
 	return e
 }

@@ -218,28 +218,39 @@ func TestInsertPrivilegeIsSufficient(t *testing.T) {
 	}
 }
 
-func TestTraceparentDefaultsToTheCurrentSpan(t *testing.T) {
+func TestTraceContextDefaultsToTheCurrentSpan(t *testing.T) {
 	t.Parallel()
+
+	state, err := trace.ParseTraceState("vendor=1")
+	must(t, err)
 
 	ctx := trace.ContextWithSpanContext(t.Context(), trace.NewSpanContext(trace.SpanContextConfig{
 		TraceID:    trace.TraceID{1},
 		SpanID:     trace.SpanID{2},
 		TraceFlags: trace.FlagsSampled,
+		TraceState: state,
 	}))
 
 	explicit := placed(2)
 	explicit.Traceparent = traceparent
 
+	implicit := placed(1)
+	implicit.Headers = map[string]string{"tenant": "blue"}
+
 	url := newDatabase(t, defaultTable)
-	err := pgx.BeginFunc(ctx, testenv.Connect(t, url), func(tx pgx.Tx) error {
-		_, err := outbox.Append(ctx, tx, placed(1), explicit)
+	err = pgx.BeginFunc(ctx, testenv.Connect(t, url), func(tx pgx.Tx) error {
+		_, err := outbox.Append(ctx, tx, implicit, explicit)
 		return err
 	})
 	must(t, err)
 
-	got := testenv.Query(t, url, "SELECT traceparent FROM outbox ORDER BY id")
-	want := []string{"00-01000000000000000000000000000000-0200000000000000-01", traceparent}
+	got := testenv.Query(t, url, "SELECT concat_ws(' ', traceparent, headers) FROM outbox ORDER BY id")
+	want := []string{`00-01000000000000000000000000000000-0200000000000000-01 {"tenant": "blue", "tracestate": "vendor=1"}`, traceparent}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+
+	if len(implicit.Headers) != 1 {
+		t.Errorf("Append has changed the caller's headers to %v", implicit.Headers)
 	}
 }
