@@ -90,7 +90,7 @@ func (c Config) request() (definition.Request, error) {
 		parseField(&request.Publication, "Publication", c.Publication, definition.ParsePublicationName),
 		parseField(&request.Stream, "Stream", c.Stream, definition.StreamPattern.Parse),
 		parseField(&request.Format, "Format", string(c.Format), sink.ParseFormat),
-		parseField(&request.Source, "Source", c.Source, definition.SourcePattern.Parse),
+		parseField(&request.Source, "Source", c.Source, definition.ParseSource),
 	)
 
 	return request, err

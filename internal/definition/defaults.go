@@ -1,6 +1,7 @@
 package definition
 
 import (
+	"errors"
 	"fmt"
 	"regexp"
 
@@ -33,13 +34,23 @@ const (
 	SlotPattern   NamePattern = `[a-z0-9_]{1,63}`
 	SchemaPattern NamePattern = `[a-z_][a-z0-9_]{0,62}`
 	StreamPattern NamePattern = `[^\s.*>/\\]+`
-	SourcePattern NamePattern = `[A-Za-z0-9._:-]{1,128}`
 )
 
 // Parse returns the name if it is valid. The error does not quote it.
 func (p NamePattern) Parse(name string) (string, error) {
 	if !regexp.MustCompile("^" + string(p) + "$").MatchString(name) {
 		return "", fmt.Errorf("must match %s", p)
+	}
+
+	return name, nil
+}
+
+// ParseSource returns the name of a source if it is valid. The error does not quote it. CloudEvents would permit any
+// URI reference, but a slash separates the source from its neighbors in the headers Outbox-Source and Nats-Msg-Id.
+func ParseSource(name string) (string, error) {
+	if _, err := NamePattern(`[A-Za-z0-9._:-]{1,128}`).Parse(name); err != nil {
+		return "", errors.New("must be a name such as orders.eu or a URN such as urn:acme:orders, " +
+			"with at most 128 letters, digits, dots, colons, hyphens and underscores")
 	}
 
 	return name, nil
