@@ -56,27 +56,33 @@ func (d devServers) run(path string, args ...string) *testenv.Program {
 func (d devServers) expectSampleBookedAfterInvalidEvents(billing *testenv.Program) {
 	d.t.Helper()
 
-	const (
-		appendInvalidSQL = `
-			SELECT outbox_append('order', '0', 'OrderPlaced', payload::jsonb)
-			FROM unnest(ARRAY['{}', NULL, '"text"', '{"order": "seven", "customer": "Ada", "cents": 1}']) AS payload`
-
-		outcomeSQL = `
-			SELECT format('%s set aside, %s booked', (SELECT count(*) FROM inbox_dead_letter), count(*))
-			FROM invoices
-			WHERE (order_id, customer, cents) = (42, 'Ada', 450)`
-	)
+	const appendInvalidSQL = `
+		SELECT outbox_append('order', '0', 'OrderPlaced', payload::jsonb)
+		FROM unnest(ARRAY['{}', NULL, '"text"', '{"order": "seven", "customer": "Ada", "cents": 1}',
+		                  '{"order": 7, "customer": null, "cents": 1}']) AS payload`
 
 	testenv.Exec(d.t, d.databaseURL, appendInvalidSQL)
 	d.run("bash", "-c", d.sampleCommand).WaitExit(0, testenv.Timeout)
+
+	d.expectOutcome(billing, "5 set aside, 1 booked")
+}
+
+// expectOutcome waits for a number of open dead letters, and of invoices like the one of the sample.
+func (d devServers) expectOutcome(billing *testenv.Program, want string) {
+	d.t.Helper()
+
+	const outcomeSQL = `
+		SELECT format('%s set aside, %s booked', (SELECT count(*) FROM inbox_dead_letter WHERE resolved_at IS NULL), count(*))
+		FROM invoices
+		WHERE (order_id, customer, cents) = (42, 'Ada', 450)`
 
 	testenv.Eventually(d.t, testenv.Timeout, func() error {
 		if billing.Exited() {
 			d.t.Fatal("the consumer has exited")
 		}
 
-		if got := testenv.Query(d.t, d.databaseURL, outcomeSQL); !slices.Equal(got, []string{"4 set aside, 1 booked"}) {
-			return fmt.Errorf("got %v", got)
+		if got := testenv.Query(d.t, d.databaseURL, outcomeSQL); !slices.Equal(got, []string{want}) {
+			return fmt.Errorf("got %v, want %s", got, want)
 		}
 		return nil
 	})

@@ -9,6 +9,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+const correctCustomerSQL = `
+	UPDATE outbox SET payload = '{"order": 42, "customer": "Ada", "cents": 450}'
+	WHERE payload -> 'customer' = 'null'`
+
 // `make test-examples` installs the libraries that these programs import.
 func TestLanguagesBookEachOrderOnce(t *testing.T) {
 	languages := []struct{ name, interpreter, orders, billing string }{
@@ -45,6 +49,11 @@ func TestLanguagesBookEachOrderOnce(t *testing.T) {
 			}
 
 			dev.expectSampleBookedAfterInvalidEvents(billing)
+
+			// Only one of the five invalid events is corrected, but the replay publishes all of them.
+			testenv.Exec(t, dev.databaseURL, correctCustomerSQL)
+			run(binary, "replay", "--aggregate", "order/0", "--yes").WaitExit(0, testenv.Timeout)
+			dev.expectOutcome(billing, "4 set aside, 2 booked")
 		})
 	}
 }

@@ -19,12 +19,20 @@ CREATE TABLE IF NOT EXISTS invoices (
 const recordEventSQL = "INSERT INTO inbox (consumer, event_id) VALUES ('billing', $1) ON CONFLICT DO NOTHING";
 const insertInvoiceSQL = "INSERT INTO invoices (order_id, customer, cents) VALUES ($1, $2, $3)";
 
-// The event gets no inbox row, so `outbox-cdc replay` has it handled again.
+// The event gets no inbox row, so `outbox-cdc replay` has it handled again. If that fails too, the event
+// keeps its one dead letter.
 const setAsideSQL = `
 INSERT INTO inbox_dead_letter (
   consumer, event_id, event_type, aggregate_type, aggregate_id,
   stream, stream_sequence, subject, headers, payload, reason_code, reason, attempts)
-VALUES ('billing', $1, 'OrderPlaced', 'order', '', 'OUTBOX', $2, $3, '{}', $4, 'permanent', $5, 1)`;
+SELECT 'billing', $1, 'OrderPlaced', 'order', '', 'OUTBOX', $2, $3, '{}', $4, 'permanent', $5, 1
+WHERE NOT EXISTS (
+  SELECT FROM inbox_dead_letter
+  WHERE consumer = 'billing' AND event_id = nullif($1, '') AND resolved_at IS NULL)`;
+
+const resolveSQL = `
+UPDATE inbox_dead_letter SET resolved_at = now(), resolution = 'replayed'
+WHERE consumer = 'billing' AND event_id = $1 AND resolved_at IS NULL`;
 
 // isPermanent reports whether an error is due to the event: it is not JSON, it has no payload, or
 // PostgreSQL rejects its values (SQLSTATE classes 22 and 23).
@@ -41,6 +49,7 @@ async function bookInvoice(db, { eventId, payload }) {
     const isNew = recorded.rowCount === 1;
     if (isNew) {
       await db.query(insertInvoiceSQL, [payload.order, payload.customer, payload.cents]);
+      await db.query(resolveSQL, [eventId]);
     }
 
     await db.query("COMMIT");

@@ -26,15 +26,28 @@ CREATE TABLE IF NOT EXISTS invoices (
 RECORD_EVENT_SQL = "INSERT INTO inbox (consumer, event_id) VALUES ('billing', %s) ON CONFLICT DO NOTHING"
 INSERT_INVOICE_SQL = "INSERT INTO invoices (order_id, customer, cents) VALUES (%s, %s, %s)"
 
-# The event gets no inbox row, so `outbox-cdc replay` has it handled again.
+# The event gets no inbox row, so `outbox-cdc replay` has it handled again. If that fails too, the event
+# keeps its one dead letter.
 SET_ASIDE_SQL = """
 INSERT INTO inbox_dead_letter (
     consumer, event_id, event_type, aggregate_type, aggregate_id,
     stream, stream_sequence, subject, headers, payload, reason_code, reason, attempts)
-VALUES ('billing', %s, 'OrderPlaced', 'order', '', 'OUTBOX', %s, %s, '{}', %s, 'permanent', %s, 1)"""
+SELECT 'billing', %s, 'OrderPlaced', 'order', '', 'OUTBOX', %s, %s, '{}', %s, 'permanent', %s, 1
+WHERE NOT EXISTS (
+    SELECT FROM inbox_dead_letter
+    WHERE consumer = 'billing' AND event_id = nullif(%s, '') AND resolved_at IS NULL)"""
+
+RESOLVE_SQL = """
+UPDATE inbox_dead_letter SET resolved_at = now(), resolution = 'replayed'
+WHERE consumer = 'billing' AND event_id = %s AND resolved_at IS NULL"""
 
 # These are due to the event: it is not JSON, a field is missing, or PostgreSQL rejects a value.
 PERMANENT_ERRORS = (ValueError, KeyError, TypeError, psycopg.DataError, psycopg.IntegrityError)
+
+
+def as_text(value):
+    """As text, a value of the wrong type is a data error like any other. A null has to remain NULL."""
+    return None if value is None else str(value)
 
 
 async def book_invoice(db, event):
@@ -44,9 +57,9 @@ async def book_invoice(db, event):
         if recorded.rowcount == 0:
             return False
 
-        # As text, a value of the wrong type is a data error like any other.
         payload = event["payload"]
-        await db.execute(INSERT_INVOICE_SQL, [str(payload[field]) for field in ("order", "customer", "cents")])
+        await db.execute(INSERT_INVOICE_SQL, [as_text(payload[field]) for field in ("order", "customer", "cents")])
+        await db.execute(RESOLVE_SQL, [event["eventId"]])
 
     return True
 
@@ -61,7 +74,7 @@ async def handle(db, message):
     except PERMANENT_ERRORS as error:
         event_id = (message.headers or {}).get("Outbox-Event-Id", "")
         sequence = message.metadata.sequence.stream
-        await db.execute(SET_ASIDE_SQL, [event_id, sequence, message.subject, message.data, repr(error)])
+        await db.execute(SET_ASIDE_SQL, [event_id, sequence, message.subject, message.data, repr(error), event_id])
 
         return f"set aside message {sequence}: {error!r}"
 
