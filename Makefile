@@ -40,8 +40,10 @@ FIRST_SEED ?= $$RANDOM$$RANDOM
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 
-POSTGRES ?= 14 15 16 17 18
-NATS     ?= v2.12.15 v2.14.10 current unsupported
+# docker-compose.yml names versions from this matrix. "current" is the nats-server in go.mod, and
+# v2.14.0 is the oldest one that the README recommends.
+POSTGRES ?= 14.23 15.18 16.14 17.10 18.6
+NATS     ?= v2.12.15 v2.14.0 v2.14.10 current unsupported
 DOCKER   ?= docker
 LANGUAGES ?= node python producers
 BENCH ?= .

@@ -10,7 +10,7 @@
 
 services:
   postgres:
-    image: postgres:17
+    image: postgres:17.10
     command: ["postgres", "-c", "wal_level=logical"]
     environment:
       POSTGRES_USER: outbox
@@ -32,7 +32,7 @@ services:
     restart: unless-stopped
 
   nats:
-    image: nats:2.15-alpine
+    image: nats:2.15.3-alpine
     command: ["--config", "/etc/nats/outbox.conf"]
     ports:
       - "127.0.0.1:4222:4222"

@@ -35,6 +35,7 @@ jobs:
           - test-matrix POSTGRES=14 NATS=
           - test-matrix POSTGRES=18 NATS=
           - test-matrix POSTGRES= NATS=v2.12.15
+          - test-matrix POSTGRES= NATS=v2.14.0
     steps:
       - uses: actions/checkout@v5
         with:
