@@ -13,7 +13,7 @@ git:
 
 before:
   hooks:
-    - make completions
+    - make completions notices
 
 builds:
   - env: [CGO_ENABLED=0]
@@ -26,6 +26,8 @@ archives:
   - formats: [tar.gz]
     files:
       - LICENSE
+      - src: bin/THIRD_PARTY_NOTICES
+        strip_parent: true
       - README.md
       - CHANGELOG.md
       - deploy/systemd/*
@@ -98,6 +100,14 @@ nfpms:
         dst: /usr/share/licenses/outbox-cdc/LICENSE
         file_info: *readable
         packager: rpm
+      - src: bin/THIRD_PARTY_NOTICES
+        dst: /usr/share/doc/outbox-cdc/THIRD_PARTY_NOTICES
+        file_info: *readable
+        packager: deb
+      - src: bin/THIRD_PARTY_NOTICES
+        dst: /usr/share/licenses/outbox-cdc/THIRD_PARTY_NOTICES
+        file_info: *readable
+        packager: rpm
 
 checksum:
   name_template: checksums.txt
@@ -107,6 +117,7 @@ dockers:
     goarch: amd64
     image_templates: ["{{ .Env.IMAGE }}:{{ .Version }}-amd64"]
     use: buildx
+    extra_files: [LICENSE, bin/THIRD_PARTY_NOTICES]
     build_flag_templates:
       - --platform=linux/amd64
       - &prebuilt --target=prebuilt

@@ -1,4 +1,4 @@
-# The image contains the static binary, CA certificates, and /tmp for `outbox-cdc drill`.
+# The image contains the static binary, its license notices, CA certificates, and /tmp for `outbox-cdc drill`.
 
 # These files are the same on every platform, so a cross-build needs no emulator.
 FROM --platform=$BUILDPLATFORM golang:1.26 AS files
@@ -14,7 +14,8 @@ ARG VERSION=dev
 RUN --mount=type=cache,target=/go/pkg/mod --mount=type=cache,target=/root/.cache/go-build \
     CGO_ENABLED=0 go build -trimpath -buildvcs=false \
       -ldflags "-s -w -X github.com/outbox-cdc/outbox-cdc/internal/cli.version=${VERSION}" \
-      -o /outbox-cdc .
+      -o /outbox-cdc . \
+ && .ci/notices >/THIRD_PARTY_NOTICES
 
 FROM scratch AS base
 LABEL org.opencontainers.image.title="outbox-cdc" \
@@ -35,7 +36,9 @@ CMD ["start"]
 # GoReleaser selects this target, and puts the released binary into the build context.
 FROM base AS prebuilt
 COPY outbox-cdc /usr/local/bin/outbox-cdc
+COPY LICENSE bin/THIRD_PARTY_NOTICES /usr/share/licenses/outbox-cdc/
 
 # The default target compiles the source.
 FROM base
 COPY --from=build /outbox-cdc /usr/local/bin/outbox-cdc
+COPY --from=build /src/LICENSE /THIRD_PARTY_NOTICES /usr/share/licenses/outbox-cdc/

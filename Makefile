@@ -223,6 +223,11 @@ completions: build ## write the shell completion scripts to bin/completions
 	@mkdir -p bin/completions
 	@for shell in bash fish zsh; do $(BIN) completion $$shell >bin/completions/outbox-cdc.$$shell; done
 
+.PHONY: notices
+notices: ## write the license notices of the linked modules to bin/THIRD_PARTY_NOTICES
+	@mkdir -p bin
+	@.ci/notices >bin/THIRD_PARTY_NOTICES
+
 .PHONY: release
 release: GOFLAGS += -buildvcs=$(VCS)
 release: $(GORELEASER) ## build a snapshot of the archives, packages and images; publishes nothing

@@ -3,6 +3,7 @@
 package deploy
 
 import (
+	"debug/buildinfo"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -12,6 +13,8 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestComposeRestartsEveryServiceAfterReboot(t *testing.T) {
@@ -117,4 +120,26 @@ func TestReleaseConfigurationPassesGoReleaser(t *testing.T) {
 	succeedIn(t, dir, "git", "remote", "add", "origin", "https://github.com/outbox-cdc/outbox-cdc")
 
 	succeedIn(t, dir, condaTool(t, "goreleaser"), "check")
+}
+
+func TestNoticesCoverEveryLinkedModule(t *testing.T) {
+	t.Parallel()
+
+	build, err := buildinfo.ReadFile(testenv.Binary(t))
+	must(t, err)
+
+	// The first run compiles go-licenses.
+	script := testenv.Run(t, filepath.Join(root, ".ci/notices"))
+	script.WaitExit(0, 10*testenv.Timeout)
+
+	if len(build.Deps) == 0 {
+		t.Fatal("the binary lists no modules")
+	}
+
+	notices := script.Stdout()
+	for _, module := range build.Deps {
+		if !strings.Contains(notices, "======== "+module.Path+"/") {
+			t.Errorf("there is no notice for %s", module.Path)
+		}
+	}
 }
