@@ -190,7 +190,8 @@ func (d panicDetector) WithAttrs(attrs []slog.Attr) slog.Handler {
 }
 
 // makeReproducible removes the randomness that a seed does not control: other threads, preemption by the garbage
-// collector, and jitter. What remains is mainly the choice among the ready cases of a select.
+// collector, and jitter. What remains are the runtime's choices among the ready cases of a select, and among
+// simultaneous timers.
 func makeReproducible() (restore func()) {
 	// Only a run that fails to converge gets this far.
 	const collectAtBytes = 1 << 30
