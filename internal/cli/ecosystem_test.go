@@ -29,7 +29,10 @@ func TestWriterBlockedByRowSecurityIsNamed(t *testing.T) {
 	warning := "keeps role " + role + " from inserting"
 
 	env.exec(t, protectNewTablesSQL)
-	env.exec(t, "CREATE ROLE "+role+" LOGIN; ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO "+role)
+
+	// The role has the privilege through a group, and gets a policy of its own.
+	env.exec(t, "CREATE ROLE "+role+"_group; CREATE ROLE "+role+" LOGIN IN ROLE "+role+"_group")
+	env.exec(t, "ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO "+role+"_group")
 
 	_, stderr := env.run(t, 0, "setup")
 	expectContains(t, stderr, warning)
@@ -40,8 +43,8 @@ func TestWriterBlockedByRowSecurityIsNamed(t *testing.T) {
 	env.exec(t, regexp.MustCompile("CREATE POLICY .*;").FindString(stderr))
 	testenv.Exec(t, testenv.WithUser(t, env["DATABASE_URL"], role, ""), "SELECT outbox_append('order', '1', 'Placed')")
 
-	if stdout, _ := env.run(t, 0, "check"); strings.Contains(stdout, warning) {
-		t.Errorf("the warning remains in spite of the policy:\n%s", stdout)
+	if stdout, _ := env.run(t, 0, "check"); strings.Contains(stdout, "keeps role "+role) {
+		t.Errorf("a warning remains in spite of the policy:\n%s", stdout)
 	}
 }
 

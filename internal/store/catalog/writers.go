@@ -78,16 +78,19 @@ func ReadWriters(ctx context.Context, conn *pg.Conn, table, outbox decode.TableN
 	})
 }
 
-// blockedWritersSQL takes the schema ($1) and the name ($2) of a table. It lists the roles that have been granted
-// INSERT, that row-level security applies to, and that no permissive policy for INSERT covers. PUBLIC is not in
-// pg_roles, and so is never listed.
+// blockedWritersSQL takes the schema ($1) and the name ($2) of a table. It lists the roles that have the INSERT
+// privilege, that row-level security applies to, and that no permissive policy for INSERT covers.
+//
+// A role that cannot log in counts only if it is a grantee whose privileges no member inherits, and is thus used
+// with SET ROLE. Otherwise its members are examined, which may have policies of their own.
 const blockedWritersSQL = `
-	SELECT coalesce(array_agg(DISTINCT quote_ident(r.rolname)), '{}')
-	FROM pg_class t
-	CROSS JOIN aclexplode(coalesce(t.relacl, acldefault('r', t.relowner))) acl
-	JOIN pg_roles r ON r.oid = acl.grantee
-	WHERE t.relnamespace = to_regnamespace(quote_ident($1)) AND t.relname = $2
-	  AND t.relrowsecurity AND acl.privilege_type = 'INSERT'
+	SELECT coalesce(array_agg(quote_ident(r.rolname) ORDER BY r.rolname), '{}')
+	FROM pg_class t, pg_roles r
+	WHERE t.relnamespace = to_regnamespace(quote_ident($1)) AND t.relname = $2 AND t.relrowsecurity
+	  AND has_any_column_privilege(r.oid, t.oid, 'INSERT')
+	  AND (r.rolcanlogin
+	       OR (r.oid IN (SELECT grantee FROM aclexplode(t.relacl))
+	           AND NOT EXISTS (SELECT FROM pg_auth_members WHERE roleid = r.oid AND pg_has_role(member, roleid, 'USAGE'))))
 	  AND NOT (r.rolsuper OR r.rolbypassrls)
 	  AND (t.relforcerowsecurity OR NOT pg_has_role(r.oid, t.relowner, 'USAGE'))
 	  AND NOT EXISTS (SELECT FROM pg_policy, unnest(polroles) covered
