@@ -54,6 +54,11 @@ type LeaderReport struct {
 	WaitingForStandbySince time.Time `json:"waiting_for_standby_since,omitzero"`
 }
 
+// NeedsOperator reports whether the leader has stopped at an error that it cannot resolve.
+func (r LeaderReport) NeedsOperator() bool {
+	return r.State == "failed"
+}
+
 // RetentionFailure says why a leader cannot prune, and what to do about it.
 type RetentionFailure struct {
 	Reason string `json:"reason"`

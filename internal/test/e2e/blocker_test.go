@@ -100,6 +100,22 @@ func TestWaitOutlastsASlowReplacementOfTheSlot(t *testing.T) {
 	patient.WaitExit(exitOK, testenv.Timeout)
 }
 
+func TestWaitGivesUpOnAForwarderThatNeedsAnOperator(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const occupySlotsSQL = `SELECT pg_create_physical_replication_slot('other_' || n) FROM generate_series(1, 3) n`
+
+	o := newOutboxOn(t, testenv.CopyPostgres(t, map[string]string{"max_replication_slots": "4"}), testenv.SharedNATS(t))
+	f := o.startWithEvents(3)
+
+	o.exec(occupySlotsSQL)
+	o.dropSlot()
+	f.waitFailed()
+
+	expectError(t, o.run("wait", "--timeout", "1h"), exitOperator, "does not exist", "outbox-cdc recover")
+}
+
 func TestDelayedRepairOfSkippedRowsIsNotGreen(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
