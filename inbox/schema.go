@@ -3,6 +3,7 @@ package inbox
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -39,7 +40,7 @@ type DB interface {
 }
 
 const (
-	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM {schema}.inbox_migration"
+	schemaVersionSQL = "SELECT coalesce(max(version), 0), row_security_active($1::text) FROM {schema}.inbox_migration"
 
 	// These errors surface in the user's program, where nothing else could add the remedy.
 	migrateHint = "call inbox.Migrate first"
@@ -78,7 +79,8 @@ func (t Table) pendingScript(ctx context.Context, tx pgx.Tx) (string, error) {
 
 	var version int
 	if hasHistory {
-		if err := tx.QueryRow(ctx, t.qualify(schemaVersionSQL), unprepared).Scan(&version); err != nil {
+		var err error
+		if version, err = t.readVersion(ctx, tx); err != nil {
 			return "", err
 		}
 	}
@@ -87,6 +89,23 @@ func (t Table) pendingScript(ctx context.Context, tx pgx.Tx) (string, error) {
 	pending := slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Version <= version })
 
 	return set.PendingScript(pending, hasSchema), nil
+}
+
+// readVersion returns the newest recorded migration. If row-level security hides all of them, the error wraps
+// [ErrInvalidConfig], because the tables would otherwise seem to be missing.
+func (t Table) readVersion(ctx context.Context, db DB) (version int, err error) {
+	var hasRowSecurity bool
+
+	row := db.QueryRow(ctx, t.qualify(schemaVersionSQL), unprepared, t.qualify("{schema}.inbox_migration"))
+	if err := row.Scan(&version, &hasRowSecurity); err != nil {
+		return 0, err
+	}
+
+	if version == 0 && hasRowSecurity {
+		return 0, fmt.Errorf("%w: row-level security hides the rows of inbox_migration: %s", ErrInvalidConfig, rowSecurityHint)
+	}
+
+	return version, nil
 }
 
 // probeTablesSQL changes nothing, but needs the privileges for handling an event and its failure.
@@ -102,9 +121,12 @@ UPDATE {schema}.inbox_dead_letter SET attempts = 0 WHERE false`
 // after any other failure, and returns nil if ctx is done first.
 func (s *store) checkSchema(ctx context.Context) error {
 	for s.waitForDatabase(ctx) {
-		version, mayBeHidden, err := s.readSchemaVersion(ctx)
+		version, err := s.readSchemaVersion(ctx)
 		if err == nil {
-			return s.checkSchemaVersion(version, mayBeHidden)
+			return s.checkSchemaVersion(version)
+		}
+		if errors.Is(err, ErrInvalidConfig) {
+			return err
 		}
 
 		switch pg.SQLState(err) {
@@ -121,31 +143,20 @@ func (s *store) checkSchema(ctx context.Context) error {
 	return nil
 }
 
-// visibleVersionSQL also reports whether row-level security may hide the recorded migrations.
-const visibleVersionSQL = `
-SELECT coalesce(max(version), 0), row_security_active($1::text) FROM {schema}.inbox_migration`
-
-// readSchemaVersion returns the recorded version, provided that all tables are usable. If mayBeHidden is true,
-// the real version can be higher.
-func (s *store) readSchemaVersion(ctx context.Context) (version int, mayBeHidden bool, err error) {
+// readSchemaVersion returns the recorded version, provided that all tables are usable.
+func (s *store) readSchemaVersion(ctx context.Context) (int, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
 	if _, err := s.pool.Exec(ctx, s.sql(probeTablesSQL)); err != nil {
-		return 0, false, err
+		return 0, err
 	}
 
-	err = s.pool.QueryRow(ctx, s.sql(visibleVersionSQL), unprepared, s.sql("{schema}.inbox_migration")).Scan(&version, &mayBeHidden)
-
-	return version, mayBeHidden, err
+	return s.cfg.Table.readVersion(ctx, s.pool)
 }
 
-func (s *store) checkSchemaVersion(version int, mayBeHidden bool) error {
+func (s *store) checkSchemaVersion(version int) error {
 	latest := migrations.Inbox("").Latest()
-	if version < latest && mayBeHidden {
-		return fmt.Errorf("%w: row-level security hides the rows of inbox_migration: %s", ErrInvalidConfig, rowSecurityHint)
-	}
-
 	if version < latest {
 		return fmt.Errorf("%w: version %d, need %d: %s", ErrSchemaOutdated, version, latest, migrateHint)
 	}
