@@ -82,7 +82,8 @@ test: ## run the essential tests against real servers, in 4 minutes; select any 
 .PHONY: test-slow
 test-slow: ## like test, but also the slow ones: most that start the binary, the runbooks, the recipes and the examples
 	@.ci/need pgbouncer
-	@TEST_TIMEOUT=40m TEST_FLAGS='-skip ^TestHuge' .ci/test
+	@# Five tests at a time keep two cores busy. More would only delay each of them.
+	@TEST_TIMEOUT=40m TEST_FLAGS='-parallel 5 -skip ^TestHuge' .ci/test
 	@# These take so much memory that tests beside them time out.
 	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES=./internal/test/e2e .ci/test
 

@@ -280,7 +280,11 @@ func (o *outbox) expectListedDeadLetters(want ...string) {
 // deliverAll waits until everything committed so far is delivered.
 func (o *outbox) deliverAll() {
 	o.tb.Helper()
-	o.run("wait").WaitExit(0, 4*testenv.Timeout)
+
+	// The default of --timeout is too short for a large backlog while other tests are running.
+	const timeout = 4 * testenv.Timeout
+
+	o.run("wait", "--timeout", timeout.String()).WaitExit(0, timeout+testenv.Timeout)
 }
 
 // deliverAllButLost waits until only the lost events of an open incident are undelivered.
