@@ -85,9 +85,10 @@ func (w *LeaderWriter) reportLeader(ctx context.Context, status Status) error {
 	}
 
 	// A new leader that has neither delivered nor failed yet keeps its predecessor's report, which may
-	// name a failure. It overwrites the report only to show progress, and only if no failure is
-	// unresolved.
-	hasNews := status.Progress != ledger.Progress{} && !status.hasUnresolvedFailure()
+	// name a failure. It overwrites the report only to show progress, and only once it has
+	// read that report and found no unresolved failure.
+	mayReplace := status.hasReadFormerReport && !status.hasUnresolvedFailure()
+	hasNews := status.Progress != ledger.Progress{} && mayReplace
 	if status.IsUntried() && !hasNews {
 		return nil
 	}

@@ -50,7 +50,10 @@ func (s Status) hasUnresolvedFailure() bool {
 
 // InheritFailure takes the report of the previous leader, whose failure may recur in the session that begins.
 func (r *Reporter) InheritFailure(former ledger.LeaderReport) {
-	r.update(func(s *Status) { s.hasInheritedFailure = InheritedReport(former).Reason != "" })
+	r.update(func(s *Status) {
+		s.hasInheritedFailure = InheritedReport(former).Reason != ""
+		s.hasReadFormerReport = true
+	})
 }
 
 // ShowsEarlierFailure reports whether the status shows a failure that is not known to be resolved. A long

@@ -130,9 +130,12 @@ func (r *Reporter) SetProgress(progress ledger.Progress) {
 	notify(r.unstored)
 }
 
-// SetWalsenderPID sets [Status.WalsenderPID].
+// SetWalsenderPID sets [Status.WalsenderPID], once this process has acquired the slot.
 func (r *Reporter) SetWalsenderPID(pid uint32) {
-	r.update(func(s *Status) { s.WalsenderPID = pid })
+	r.update(func(s *Status) {
+		s.WalsenderPID = pid
+		s.hasReadFormerReport = false
+	})
 }
 
 // CountLost adds to [Counters.Lost].

@@ -2,6 +2,7 @@ package reporting
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"log/slog"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
@@ -168,5 +170,43 @@ func TestFatalErrorIsLeftToTheCaller(t *testing.T) {
 
 	if state := reporter.Status().State; state != Failed || log.Len() > 0 {
 		t.Errorf("state %s, want failed and an empty log:\n%s", state, &log)
+	}
+}
+
+// storedReports is a [LeaderLog] that keeps each report.
+type storedReports struct {
+	LeaderLog
+	reports []ledger.LeaderReport
+}
+
+func (s *storedReports) ReportLeader(_ context.Context, report ledger.LeaderReport) error {
+	s.reports = append(s.reports, report)
+
+	return nil
+}
+
+func TestProgressNeverReplacesAnUnreadFailure(t *testing.T) {
+	for _, test := range []struct {
+		former      ledger.LeaderReport
+		wantReports int
+	}{
+		{former: ledger.LeaderReport{State: string(Streaming)}, wantReports: 1},
+		{former: ledger.LeaderReport{State: string(Failed), Reason: "cannot decode"}, wantReports: 0},
+	} {
+		stored := &storedReports{}
+		reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.DiscardHandler))
+		writer := reporter.NewLeaderWriter(stored, "successor", "s", ledger.LeaderOptions{})
+
+		reporter.EnterStandby(replication.SlotState{Holder: "leader"}, "successor")
+		reporter.SetProgress(ledger.Progress{IsDecoding: true})
+		reporter.SetWalsenderPID(2)
+		writer.Write(t.Context())
+
+		reporter.InheritFailure(test.former)
+		writer.Write(t.Context())
+
+		if len(stored.reports) != test.wantReports {
+			t.Errorf("after a leader in the state %s, got the reports %+v, want %d", test.former.State, stored.reports, test.wantReports)
+		}
 	}
 }

@@ -60,6 +60,9 @@ type Status struct {
 
 	// hasInheritedFailure means that the last session began after a failure; see [InheritedReport].
 	hasInheritedFailure bool
+
+	// hasReadFormerReport is false from the acquisition of the slot until [Reporter.InheritFailure].
+	hasReadFormerReport bool
 }
 
 // State is what a forwarder is doing. Its values appear in logs, health checks and metrics.
