@@ -85,7 +85,7 @@ const (
 	Retrying State = "retrying"
 
 	// Failed means that operator action is required. Delivery resumes once the cause is fixed.
-	Failed State = "failed"
+	Failed State = ledger.StateFailed
 
 	// Draining means that the process is shutting down and waiting for the events in flight.
 	Draining State = "draining"

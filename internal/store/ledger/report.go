@@ -14,6 +14,9 @@ import (
 // from any machine, even after the leader has exited.
 type Reports struct{ store }
 
+// StateFailed is the [LeaderReport.State] of a leader that needs an operator.
+const StateFailed = "failed"
+
 // LeaderReport is what the process that held the slot last has reported about itself.
 type LeaderReport struct {
 	Host  string    `json:"host"`
@@ -56,7 +59,7 @@ type LeaderReport struct {
 
 // NeedsOperator reports whether the leader has stopped at an error that it cannot resolve.
 func (r LeaderReport) NeedsOperator() bool {
-	return r.State == "failed"
+	return r.State == StateFailed
 }
 
 // RetentionFailure says why a leader cannot prune, and what to do about it.
