@@ -88,12 +88,13 @@ func (s *store) waitForDatabase(ctx context.Context) bool {
 }
 
 // logPause logs why the database could not be probed. If the pool is exhausted, the probe has never reached the server.
+// The cause may then be the handlers, or a server that has stopped responding to all connections.
 func (s *store) logPause(err error) {
 	stat := s.pool.Stat()
 
 	if isExhausted := stat.AcquiredConns() == stat.MaxConns(); isExhausted && errors.Is(err, context.DeadlineExceeded) {
 		s.cfg.Logger.Warn("the pool has no free connection: handling is paused", "connections", stat.MaxConns(),
-			"hint", "let handlers use their transaction instead of the pool, or raise pool_max_conns")
+			"hint", "if the database responds, let handlers use their transaction instead of the pool, or raise pool_max_conns")
 
 		return
 	}
