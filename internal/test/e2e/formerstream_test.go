@@ -68,6 +68,39 @@ func TestReturningBackupGetsInterimEvents(t *testing.T) {
 	}
 }
 
+// The stream agrees with none of the restored receipts, but its messages are older than the newest of them.
+func TestRestoringBothServersInventsNoOrphans(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	server := testenv.Postgres(t)
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	o.ageStream(100)
+
+	o.insertTx("pruned", 3)
+	o.deliverAll()
+	o.expectPrune(pruned{Deleted: 3})
+	o.insertTx("backed up", 2)
+	o.deliverAll()
+
+	restoreStream := o.backUpStream()
+
+	o.recreateStream(shortWindow)
+	o.expectRecover(recovered{Queued: 2})
+	o.insert("interim", 1)
+	o.deliverAll()
+	f.stop()
+
+	restoreDatabase := dumpInPlace(o, server, "--clean", "--if-exists")
+	restoreStream()
+	restoreDatabase()
+
+	o.succeed("recover")
+	o.startStreaming()
+	o.expectUndamaged()
+}
+
 func TestReturningBackupMayBeginWithForeignMessage(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
