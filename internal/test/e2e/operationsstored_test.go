@@ -99,10 +99,31 @@ func (p *pipeline) notePrunedRows() {
 
 // noteDestroyedMessages lets the events be published again whose messages an operation has destroyed.
 func (p *pipeline) noteDestroyedMessages() {
+	p.waitForRunningPrunes()
 	p.notePrunedRows()
 
 	if p.setup.isStandard() {
 		p.consumer.noteDestroyed(p.readStored())
+	}
+}
+
+// waitForRunningPrunes lets the runs of prune end that have already begun. Such a run may have found a message just
+// before its destruction, and may be about to delete the row. No order of requests to two servers can prevent that.
+//
+// Each run has a temporary table. A crash of PostgreSQL can leave one behind, so the wait ends without an error.
+func (p *pipeline) waitForRunningPrunes() {
+	const (
+		runsSQL = `SELECT oid::text FROM pg_class WHERE relname = 'outbox_kept' AND relpersistence = 't'`
+		maxWait = 10 * time.Second
+	)
+
+	running := p.query(runsSQL)
+
+	for deadline := time.Now().Add(maxWait); len(running) > 0 && time.Now().Before(deadline); {
+		pause(p.tb.Context(), 50*time.Millisecond)
+
+		current := p.query(runsSQL)
+		running = slices.DeleteFunc(running, func(run string) bool { return !slices.Contains(current, run) })
 	}
 }
 
