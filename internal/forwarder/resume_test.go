@@ -143,7 +143,7 @@ func TestReadBackFindsWhatAMessageShows(t *testing.T) {
 		systemID:     localCluster,
 		lastQueued:   positionAt(300),
 		nextPosition: positionAt(500),
-		sent:         map[decode.Position]bool{positionAt(600): true},
+		sent:         []decode.Position{positionAt(150), positionAt(600), positionAt(650)},
 	}
 
 	tests := map[string]struct {
@@ -162,6 +162,12 @@ func TestReadBackFindsWhatAMessageShows(t *testing.T) {
 		"an orphan":                    {lsn: 600, hasUUID: true, isOrphan: true, want: finding{kind: messageOrphaned}},
 		"another cluster":              {lsn: 700, cluster: formerCluster, removed: 1, want: finding{kind: messageAmbiguous}},
 		"removals before a slot event": {lsn: 600, removed: 1, want: finding{kind: messageDelivered, needsInference: true}},
+		"an earlier event was not stored": {
+			lsn: 650, want: finding{kind: messageDelivered, isFromOtherLeader: true},
+		},
+		"an earlier message was consumed": {
+			lsn: 650, removed: 1, want: finding{kind: messageDelivered, needsInference: true},
+		},
 		"removals before a queued event": {
 			lsn: 300, removed: 1, want: finding{kind: messageDelivered, isFromOtherLeader: true, needsInference: true},
 		},
@@ -175,7 +181,7 @@ func TestReadBackFindsWhatAMessageShows(t *testing.T) {
 			MessageInfo: &stream.MessageInfo{MessageID: "shop/42"},
 			systemID:    cmp.Or(test.cluster, localCluster),
 			event:       eventAt(test.lsn),
-			removed:     removals{sinceStart: test.removed},
+			removed:     removals{sinceStart: test.removed, sinceOurs: test.removed},
 		}
 		if test.hasUUID {
 			m.MessageID = "0f0e0d0c-0b0a-4908-8706-050403020100"

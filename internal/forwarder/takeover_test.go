@@ -199,6 +199,34 @@ func TestFormerLeaderYieldsToAnEarlierPosition(t *testing.T) {
 	})
 }
 
+// Both leaders have sent the event of the other aggregate, but only the successor knows of the dead letter before it.
+func TestFormerLeaderYieldsToADeadLetter(t *testing.T) {
+	runScenario(t, func(w *world, former *process) {
+		db := w.postgres
+		w.aggregateIDs["first"+deniedSuffix] = "1"
+		w.aggregateIDs["held"] = "1"
+
+		// The wait for the standby server puts all events into one batch.
+		db.addSynchronousStandby(checkpoint.HeartbeatInterval / 50)
+		w.wait(2 * checkpoint.HeartbeatInterval)
+
+		// The former leader's batch is denied before it notices that it has lost the slot.
+		w.wait(checkpoint.HeartbeatInterval / 10)
+		former.nats.latency = checkpoint.HeartbeatInterval / 3
+		db.commit("first"+deniedSuffix, "other", "held")
+		w.wait(checkpoint.HeartbeatInterval / 10)
+
+		db.slotHolder = nil
+
+		w.startProcess()
+		w.wait(time.Minute)
+
+		if messages := w.stream.lastSequence(); messages != 1 {
+			w.t.Errorf("the stream has %d messages, want only that of the other aggregate", messages)
+		}
+	})
+}
+
 // The successor stores the first event of the former leader's batch from the table. The stream then drops that
 // event from the late batch as a duplicate, so the second one has the expected sequence.
 func TestLateBatchContinuesARecoveryInOrder(t *testing.T) {
