@@ -28,7 +28,8 @@ const (
 
 	eventsPerRun = 200
 
-	// convergenceTimeout is the simulated time in which all events must arrive after the last fault.
+	// convergenceTimeout is the simulated time in which all events must arrive after the last fault, or after
+	// the last correction of a row.
 	convergenceTimeout = 4 * time.Minute
 )
 
@@ -220,7 +221,15 @@ func (w *world) runRandomFaults() {
 		w.wait(time.Second)
 		w.stream.receiveDelayed()
 		w.recoverGap()
+
+		corrected := len(w.isCorrected)
 		w.resolveAll()
+
+		// The operator learns of an aggregate's invalid events one at a time, and there can be dozens. Each row
+		// is corrected only once, so the wait still ends.
+		if len(w.isCorrected) > corrected {
+			deadline = time.Now().Add(convergenceTimeout)
+		}
 	}
 
 	// An idle leader notices a former one's late message only at its next check.
