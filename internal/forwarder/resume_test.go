@@ -156,9 +156,9 @@ func TestReadBackFindsWhatAMessageShows(t *testing.T) {
 	}{
 		"a lost acknowledgement":       {lsn: 600, want: finding{kind: messageDelivered}},
 		"not sent by this session":     {lsn: 700, want: finding{kind: messageDelivered, isFromOtherLeader: true}},
-		"a serial ID before the mark":  {lsn: 100, want: finding{kind: messageAmbiguous}},
-		"a serial ID at the mark":      {lsn: 200, want: finding{kind: messageAmbiguous}},
-		"a UUID before the mark":       {lsn: 100, hasUUID: true, want: finding{kind: messageDelivered}},
+		"a serial ID before the mark":  {lsn: 100, want: finding{kind: messageAmbiguous, isFromOtherLeader: true}},
+		"a serial ID at the mark":      {lsn: 200, want: finding{kind: messageAmbiguous, isFromOtherLeader: true}},
+		"a UUID before the mark":       {lsn: 100, hasUUID: true, want: finding{kind: messageDelivered, isFromOtherLeader: true}},
 		"an orphan":                    {lsn: 600, hasUUID: true, isOrphan: true, want: finding{kind: messageOrphaned}},
 		"another cluster":              {lsn: 700, cluster: formerCluster, removed: 1, want: finding{kind: messageAmbiguous}},
 		"removals before a slot event": {lsn: 600, removed: 1, want: finding{kind: messageDelivered, needsInference: true}},

@@ -199,6 +199,36 @@ func TestFormerLeaderYieldsToAnEarlierPosition(t *testing.T) {
 	})
 }
 
+// The successor's messages even precede the former leader's mark, whose event is back at the same sequence.
+func TestFormerLeaderYieldsToPositionsBeforeItsMark(t *testing.T) {
+	runScenario(t, func(w *world, former *process) {
+		db := w.postgres
+		w.useUUIDs()
+		w.wait(2 * checkpoint.HeartbeatInterval)
+
+		db.rejectsReceipts = true
+		db.commit("marked")
+		w.wait(checkpoint.HeartbeatInterval / 10)
+
+		// The former leader's publish is rejected before it notices that it has lost the slot.
+		former.nats.latency = checkpoint.HeartbeatInterval / 4
+		db.commit("unacknowledged")
+		w.wait(checkpoint.HeartbeatInterval / 10)
+
+		db.slotHolder = nil
+		db.rejectsReceipts = false
+
+		w.stream.rollBack(0)
+		db.recreateSlot()
+		w.recoverGap()
+		db.promoteWithStaleSlot()
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
+
 // Both leaders have sent the event of the other aggregate, but only the successor knows of the dead letter before it.
 func TestFormerLeaderYieldsToADeadLetter(t *testing.T) {
 	runScenario(t, func(w *world, former *process) {
