@@ -36,18 +36,26 @@ func TestOnlyDifferentServersAreRivalPrimaries(t *testing.T) {
 func TestSilentHostIsNoRivalPrimary(t *testing.T) {
 	t.Parallel()
 
-	// The limit is two seconds. The rest allows for a busy machine.
-	const maxDuration = 4 * time.Second
+	const maxWait = 2 * time.Second
 
 	server := testenv.AddressOf(t, testenv.Postgres(t).URL("postgres"))
 	silent := testenv.NewProxy(t, server)
 	silent.Hold(testenv.ToServer, testenv.ToClient)
 
-	startedAt := time.Now()
-	got := pg.RivalPrimaries(t.Context(), configFor(silent.Address(), server))
+	// The test examines the deadline of the attempt, because a busy machine can delay the return for seconds.
+	cfg := configFor(silent.Address(), server)
+	cfg.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		if address == silent.Address() {
+			if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) > maxWait {
+				t.Errorf("the silent host may take until %s, want at most %s from now", deadline, maxWait)
+			}
+		}
 
-	if duration := time.Since(startedAt); got != nil || duration > maxDuration {
-		t.Errorf("found the rivals %q after %s", got, duration)
+		return new(net.Dialer).DialContext(ctx, network, address)
+	}
+
+	if got := pg.RivalPrimaries(t.Context(), cfg); got != nil {
+		t.Errorf("the rivals are %q", got)
 	}
 }
 
