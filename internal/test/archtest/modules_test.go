@@ -59,6 +59,7 @@ replace github.com/outbox-cdc/outbox-cdc/outbox => %q
 `
 
 func TestImportingOutboxKeepsTheOldestVersions(t *testing.T) {
+	// This does the same as testenv.Slow. If the package imported testenv, make test-quick would omit it.
 	if testing.Short() {
 		t.Skip("slow test")
 	}
