@@ -261,7 +261,7 @@ func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Pos
 			present.Add(m.EventID)
 		}
 
-		if m.Source == s.primary.source() {
+		if m.Source == s.primary.source() && !m.IsForwarded() {
 			last, _ = decode.ParsePosition(m.Position) // The session fails later if it is invalid.
 		}
 

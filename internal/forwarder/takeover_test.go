@@ -2,6 +2,7 @@ package forwarder
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -227,6 +228,38 @@ func TestFormerLeaderYieldsToPositionsBeforeItsMark(t *testing.T) {
 		w.wait(time.Minute)
 		w.checkConvergence()
 	})
+}
+
+// A consumer forwards a message to another subject of the same stream. The copy keeps the source and the position.
+func TestForwardedCopyIsNoSignOfAnotherLeader(t *testing.T) {
+	for name, messageID := range map[string]string{"without an ID": "", "with its own ID": "retry-1"} {
+		t.Run(name, func(t *testing.T) {
+			log := runScenario(t, func(w *world, _ *process) {
+				w.stream.shared = true
+				w.stream.duplicateWindow = 2 * time.Minute
+
+				w.postgres.commit("forwarded")
+				w.wait(time.Second)
+
+				forwarded := w.stream.messages[0]
+				forwarded.MessageID = messageID
+
+				// The leader finds the first copy while it is idle, and the second when it publishes.
+				w.stream.add(forwarded)
+				w.wait(time.Minute)
+
+				w.stream.add(forwarded)
+				w.postgres.commit("later")
+				w.wait(time.Minute)
+
+				w.checkNoLoss()
+			})
+
+			if strings.Contains(log, errOvertaken.Error()) {
+				t.Errorf("the leader has ended its session:\n%s", log)
+			}
+		})
+	}
 }
 
 // Both leaders have sent the event of the other aggregate, but only the successor knows of the dead letter before it.

@@ -101,9 +101,11 @@ func (o *Observer) fillContinuity(ctx context.Context, s *Snapshot) (err error) 
 	}
 
 	// The oldest message without a receipt follows the last one that has one. If it is gone, or from
-	// another source in a shared stream, our newest message stands in for it.
+	// another publisher in a shared stream, our newest message stands in for it.
 	s.Unreceipted, err = reader.Message(ctx, receiptedSeq+1)
-	if s.Unreceipted == nil || s.Unreceipted.Source != s.LastEvent.Source {
+
+	isOurs := s.Unreceipted != nil && s.Unreceipted.Source == s.LastEvent.Source && !s.Unreceipted.IsForwarded()
+	if !isOurs {
 		s.Unreceipted = s.LastEvent
 	}
 

@@ -51,6 +51,10 @@ func ScanStart(ctx context.Context, reader Stream, status sink.StreamStatus, aft
 // An ID other than a UUID can be issued again. If m stems from an earlier timeline, cluster or
 // installation, its ID may belong to a different row by now, which only the leader can tell.
 func (c Continuity) WillGetReceipt(m *stream.MessageInfo, systemID string, timeline uint32) bool {
+	if m.IsForwarded() {
+		return false
+	}
+
 	if m.HasUUID() {
 		return true
 	}

@@ -76,6 +76,15 @@ func (m *MessageInfo) IsRequestedCopy() bool {
 	return wire.IsRequestedCopy(m.Republished)
 }
 
+// IsForwarded reports whether another program has made the message from one of a forwarder, as when a
+// consumer moves an event to a retry subject. Such a copy keeps the source and the position of its
+// original. It cannot keep the message ID, because the stream would discard it as a duplicate.
+//
+// A forwarded message shows that its event was published, but not how far a leader has got.
+func (m *MessageInfo) IsForwarded() bool {
+	return m.MessageID != m.EventID && !strings.HasSuffix(m.MessageID, "~"+m.Position)
+}
+
 // SystemID returns the system identifier in Source.
 func (m *MessageInfo) SystemID() string {
 	systemID, _, _ := strings.Cut(m.Source, "/")

@@ -77,7 +77,7 @@ func (c *Client) LastEvent(ctx context.Context, stream, source, template string)
 		if err != nil {
 			return nil, err
 		}
-		if m != nil && m.Source == source {
+		if m != nil && m.Source == source && !m.IsForwarded() {
 			return m, nil
 		}
 	}

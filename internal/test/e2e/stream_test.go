@@ -3,6 +3,7 @@ package e2e
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -270,6 +271,41 @@ func TestForeignMessagesDoNotHideStoredEvents(t *testing.T) {
 	}
 
 	o.expectAll()
+}
+
+// A consumer forwards a message to another subject of the same stream, and removes only the headers of NATS.
+func TestForwardedCopiesDoNotInterruptDelivery(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startWithEvents(2)
+	walsender := o.walsenderPID()
+
+	original := o.stored()[0]
+	forwarded := &nats.Msg{Subject: o.stream + ".retry.order", Data: original.Data, Header: original.Header}
+	maps.DeleteFunc(forwarded.Header, func(name string, _ []string) bool { return strings.HasPrefix(name, "Nats-") })
+
+	js := testenv.JetStream(t, o.natsURL)
+
+	for range 3 {
+		o.insert(testenv.UniqueName("later"), 1)
+		o.succeed("wait")
+
+		if _, err := js.PublishMsg(t.Context(), forwarded); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	if now := o.walsenderPID(); now != walsender {
+		t.Errorf("the leader has reconnected: walsender %s held the slot, now %s does", walsender, now)
+	}
+
+	// The copy is the last message of the stream, and never gets a receipt.
+	copySequence := uint64(len(o.stored()))
+	if last := o.waitVerdict("delivering", exitOK).LastEvent; last != nil && last.Sequence == copySequence {
+		t.Error("status shows the copy as the last event")
+	}
 }
 
 func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
