@@ -78,7 +78,8 @@ func (m *MessageInfo) IsRequestedCopy() bool {
 
 // IsForwarded reports whether another program has made the message from one of a forwarder, as when a
 // consumer moves an event to a retry subject. Such a copy keeps the source and the position of its
-// original. It cannot keep the message ID, because the stream would discard it as a duplicate.
+// original. It normally has no message ID, or another one, because the stream would otherwise
+// discard it as a duplicate.
 //
 // A forwarded message shows that its event was published, but not how far a leader has got.
 func (m *MessageInfo) IsForwarded() bool {
