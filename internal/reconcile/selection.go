@@ -24,6 +24,9 @@ type selection struct {
 const (
 	// rowsSQL omits a row without an event ID, which the forwarder turns into a dead letter. Unlike EXCEPT,
 	// NOT EXISTS spills to disk if there are more IDs than the planner expects.
+	//
+	// The table and the receipts are read in one snapshot. Otherwise, prune could delete a row and its
+	// receipt in between, and the row would look like a gap.
 	rowsSQL = `
 		FROM {outbox} o
 		WHERE {scope} AND {row_filter} AND {event_id} <> ''
