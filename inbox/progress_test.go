@@ -115,6 +115,7 @@ func (f *fixture) stallRepeatedly(stalls int) float64 {
 }
 
 func TestShortStallsCauseNoTakeover(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	f := newFixture(t)
@@ -371,6 +372,7 @@ func TestBlockedAggregateFillsMaxAckPending(t *testing.T) {
 }
 
 func TestStallIsReportedWithItsReason(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Each case keeps event 1 from being handled until end is called.

@@ -338,6 +338,8 @@ func TestLostConnectionIsReportedAsAnOutage(t *testing.T) {
 }
 
 func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
+	testenv.Slow(t)
+
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
 		"max_replication_slots":     "2",
 		"max_wal_senders":           "1",
@@ -380,6 +382,8 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 }
 
 func TestCheckFindsTheWrongWALLevel(t *testing.T) {
+	testenv.Slow(t)
+
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
 
 	findings := checkAll(t, setuptest.Empty(t, server), unreachableNATS)

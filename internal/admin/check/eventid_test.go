@@ -13,6 +13,8 @@ const createOutboxSQL = `
 	CREATE TABLE outbox (event_id uuid, n int, "when" date, aggregate_type text, event_type text, payload jsonb)`
 
 func TestSetupRequiresAUniqueEventID(t *testing.T) {
+	testenv.Slow(t)
+
 	const (
 		plain  = createOutboxSQL + ";"
 		byDate = createOutboxSQL + ` PARTITION BY RANGE ("when");`
@@ -104,6 +106,8 @@ func TestPartitioningByAnExpressionIsRejected(t *testing.T) {
 }
 
 func TestOnlyCheckWarnsAboutSequenceIDs(t *testing.T) {
+	testenv.Slow(t)
+
 	for column, wantWarning := range map[string]bool{
 		"bigserial":                          true,
 		"int GENERATED ALWAYS AS IDENTITY":   true,

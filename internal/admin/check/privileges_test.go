@@ -59,6 +59,8 @@ func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 }
 
 func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
+	testenv.Slow(t)
+
 	const grantBoth = "GRANT INSERT ON outbox, outbox_cdc.outbox_receipt TO {name};"
 
 	for name, sql := range map[string]string{

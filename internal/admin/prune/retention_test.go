@@ -244,6 +244,7 @@ func TestNeededRowsStayDespiteTheirReceipts(t *testing.T) {
 }
 
 func TestLeadingRowsHoldUpNoOthers(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// More receipts than the search for obsolete ones reads at a time, with more events than a page.
@@ -331,6 +332,7 @@ func TestEveryReceiptOfADeletedRowIsMarked(t *testing.T) {
 }
 
 func TestKeptRowHoldsUpOnlyItsPartition(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, c := range map[string]struct {
@@ -364,6 +366,7 @@ func TestKeptRowHoldsUpOnlyItsPartition(t *testing.T) {
 }
 
 func TestPinnedPartitionIsNotCheckedAgain(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	l := newLedgerTest(t, partitionedSQL)
@@ -502,6 +505,7 @@ func (l *ledgerTest) readStatistics(conn *pg.Conn, relations string) (rows int64
 }
 
 func TestEachReceiptAndMessageIsReadOnce(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const pages = 4

@@ -49,6 +49,8 @@ func expectChosen(t *testing.T, o setuptest.Outbox, backfill setup.Backfill, cho
 }
 
 func TestBackfillResolvesNamesLikePsql(t *testing.T) {
+	testenv.Slow(t)
+
 	o := newOutboxWithRows(t)
 	o.Exec(
 		"REVOKE CREATE ON SCHEMA public FROM PUBLIC", // PostgreSQL 14 grants it.

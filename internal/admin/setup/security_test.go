@@ -53,6 +53,8 @@ func runPrintedSQL(o setuptest.Outbox) {
 }
 
 func TestOnlyTheOutboxKeepsDefaultPrivileges(t *testing.T) {
+	testenv.Slow(t)
+
 	server := newServerWithRoles(t)
 
 	installers := map[string]func(setuptest.Outbox){

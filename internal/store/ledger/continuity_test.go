@@ -116,6 +116,8 @@ func newStream(t *testing.T, kept, last int) stream.Reader {
 }
 
 func TestContinuityNeedsLogarithmicallyManyRequests(t *testing.T) {
+	testenv.Slow(t)
+
 	const (
 		newest = 1024
 
