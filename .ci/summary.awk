@@ -3,11 +3,20 @@
 # cannot pass for success. The exception is a slow test under -short; see testenv.Slow.
 { held[n++] = $0 }
 
-# The output of parallel tests is interleaved. After a failure, testenv appends the ends of the logs.
+# The output of parallel tests is interleaved. After a failure, cleanups log the ends of the logs,
+# and the history of a seed. Those messages must not replace the message that names the failure.
 /^=== (RUN|CONT|NAME) / { current = $3 }
 /^        / && linesLeft-- > 0 { lastMessage[current] = lastMessage[current] "\n" $0 }
 !/^        / { linesLeft = 0 }
-/^    [a-z0-9_]+\.go:[0-9]+: / && !/: end of the / { lastMessage[current] = $0; linesLeft = 12 }
+/^    [a-z0-9_]+\.go:[0-9]+: / {
+  if (/: repeat it with: /) {
+    lastMessage[current] = lastMessage[current] "\n" $0
+    linesLeft = 12
+  } else if (!/: (end of the|the history of) /) {
+    lastMessage[current] = $0
+    linesLeft = 12
+  }
+}
 /^ *--- FAIL: / && $3 in lastMessage { recap = recap "failed: " $3 "\n" lastMessage[$3] "\n" }
 
 # A randomized test has a subtest named seed=N for each seed.

@@ -268,5 +268,9 @@ func (s *site) report(seed uint64) {
 		repeat = testenv.BinDirEnv + "=" + dir + " " + repeat
 	}
 
-	s.t.Logf("repeat it with: %s", repeat)
+	// The summary of .ci/test repeats this message, for a reader who has only the end of the output.
+	const summarizedSteps = 11
+
+	lastSteps := s.history[max(0, len(s.history)-summarizedSteps):]
+	s.t.Logf("repeat it with: %s\nits last steps were:\n%s", repeat, strings.Join(lastSteps, "\n"))
 }
