@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"testing"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
@@ -51,13 +50,23 @@ func (o *outbox) backUpStream() (restore func()) {
 		return response
 	}
 
-	sub, err := js.Conn().SubscribeSync(nats.NewInbox())
-	if err != nil {
-		o.tb.Fatal(err)
-	}
+	var (
+		backup backupResponse
+		chunks [][]byte
+	)
 
-	backup := request("$JS.API.STREAM.SNAPSHOT."+o.stream, fmt.Appendf(nil, `{"deliver_subject": %q}`, sub.Subject))
-	chunks := receiveChunks(o.tb, sub)
+	// A cluster aborts a backup if a consumer does not respond, such as a temporary one that is being deleted.
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
+		sub, err := js.Conn().SubscribeSync(nats.NewInbox())
+		if err != nil {
+			return err
+		}
+
+		backup = request("$JS.API.STREAM.SNAPSHOT."+o.stream, fmt.Appendf(nil, `{"deliver_subject": %q}`, sub.Subject))
+		chunks, err = receiveChunks(sub)
+
+		return err
+	})
 
 	return func() {
 		testenv.DeleteStream(o.tb, js, o.stream)
@@ -69,22 +78,25 @@ func (o *outbox) backUpStream() (restore func()) {
 	}
 }
 
-// receiveChunks returns the chunks of a backup, including the empty one that ends it.
-func receiveChunks(tb testing.TB, sub *nats.Subscription) (chunks [][]byte) {
-	tb.Helper()
-
+// receiveChunks returns the chunks of a backup, including the empty one that ends it. It returns an error if the
+// server has aborted the backup.
+func receiveChunks(sub *nats.Subscription) (chunks [][]byte, err error) {
 	for {
 		chunk, err := sub.NextMsg(testenv.Timeout)
 		if err == nil && chunk.Reply != "" {
 			err = chunk.Respond(nil)
 		}
 		if err != nil {
-			tb.Fatal(err)
+			return nil, err
+		}
+
+		if status := chunk.Header.Get("Status"); status != "" && status != "204" {
+			return nil, fmt.Errorf("the backup has ended with status %s: %s", status, chunk.Header.Get("Description"))
 		}
 
 		chunks = append(chunks, chunk.Data)
 		if len(chunk.Data) == 0 {
-			return chunks
+			return chunks, nil
 		}
 	}
 }
