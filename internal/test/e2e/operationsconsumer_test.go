@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strconv"
 	"sync"
-	"testing"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -58,7 +57,6 @@ func newArrival(message testenv.Message) arrival {
 
 // recorder is a durable consumer that remembers what it has received.
 type recorder struct {
-	tb     testing.TB
 	js     jetstream.JetStream
 	stream string
 	config jetstream.ConsumerConfig
@@ -75,7 +73,6 @@ func startRecorder(o *outbox, aggregateType string) *recorder {
 	const idleInterval = 200 * time.Millisecond
 
 	r := &recorder{
-		tb:       o.tb,
 		js:       testenv.JetStream(o.tb, o.natsURL),
 		stream:   o.stream,
 		arrivals: map[messageKey]arrival{},
@@ -185,27 +182,43 @@ func (r *recorder) noteDestroyed(remaining []arrival) {
 	}
 }
 
-// drain waits until the consumer has received what the stream holds now, and returns the last of those sequences.
-func (r *recorder) drain() (lastSequence uint64) {
-	r.tb.Helper()
+// drain waits until the consumer has received what the stream holds now, and returns the stream's last sequence.
+//
+// The counters in the consumer's info cannot show that. In a cluster, a consumer that was just created or restored
+// can report no pending messages before it has delivered them, and can go on reporting one afterward.
+func (p *pipeline) drain() (lastSequence uint64) {
+	p.tb.Helper()
 
-	testenv.Eventually(r.tb, testenv.Timeout, func() error {
-		consumer, err := r.js.Consumer(testenv.Context(r.tb, 2*time.Second), r.stream, r.config.Durable)
-		if err != nil {
-			return err
+	lastSequence = p.readStreamInfo().State.LastSeq
+	stored := p.readStored()
+
+	testenv.Eventually(p.tb, testenv.Timeout, func() error {
+		// A work queue cannot be read by a second consumer, but it removes each message that has been received.
+		if p.setup.isWorkQueue {
+			if state := p.readStreamInfo().State; state.Msgs > 0 && state.FirstSeq <= lastSequence {
+				return fmt.Errorf("work queue %s still has message %d", p.stream, state.FirstSeq)
+			}
 		}
 
-		info := consumer.CachedInfo()
-		if info.NumPending > 0 || info.NumAckPending > 0 {
-			return fmt.Errorf("consumer %s has %d messages pending, and %d unacknowledged", info.Name, info.NumPending, info.NumAckPending)
+		for _, message := range stored {
+			if !p.consumer.hasReceived(message) {
+				return fmt.Errorf("the consumer of outbox %s has not received message %d", p.slot, message.sequence)
+			}
 		}
-
-		lastSequence = info.Delivered.Stream
 
 		return nil
 	})
 
 	return lastSequence
+}
+
+func (r *recorder) hasReceived(message arrival) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	_, hasArrived := r.arrivals[message.messageKey]
+
+	return hasArrived
 }
 
 // notePurged marks the messages up to a sequence whose events have not been awaited.

@@ -83,7 +83,7 @@ func (p *pipeline) expectOthersDelivered(blockedAggregate string) {
 		p.site.failf("wait exits with %d instead of reporting the dead letter", waited.exitCode)
 	}
 
-	p.consumer.drain()
+	p.drain()
 
 	for _, entry := range p.undelivered(entries) {
 		if entry.aggregateID() != blockedAggregate {

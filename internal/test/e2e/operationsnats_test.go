@@ -173,9 +173,9 @@ func (s *site) purgeStream() {
 	}
 
 	s.producer.paused(func() {
-		consumed := s.orders.consumer.drain()
+		consumed := s.orders.drain()
 		if s.orders.setup.isStreamShared {
-			consumed = min(consumed, s.refunds.consumer.drain())
+			consumed = min(consumed, s.refunds.drain())
 		}
 
 		// The sequence 1 would purge everything.
@@ -194,7 +194,7 @@ func (s *site) consumedMessages() []arrival {
 		return nil
 	}
 
-	consumed := s.orders.consumer.drain()
+	consumed := s.orders.drain()
 	stored := slices.DeleteFunc(s.orders.readStored(), func(a arrival) bool { return a.sequence > consumed })
 
 	// In a shared stream, a hole within the receipt of the oldest message can pass for retention.
@@ -312,7 +312,7 @@ func (s *site) pruneDelivered() {
 // takeStreamBackup returns a function that restores the backup, once its messages have been consumed.
 func (s *site) takeStreamBackup() func() {
 	restore := s.backUpStream()
-	s.orders.consumer.drain()
+	s.orders.drain()
 
 	replace := func() {
 		// docs/limitations.md requires that for a stream that others publish to.

@@ -85,7 +85,7 @@ func (p *pipeline) undelivered(entries []*journalEntry) []*journalEntry {
 func (p *pipeline) expectDelivered(entries []*journalEntry) {
 	p.tb.Helper()
 
-	p.consumer.drain()
+	p.drain()
 
 	if missing := p.undelivered(entries); len(missing) > 0 {
 		p.site.failf("outbox %s is green, but %d committed events have not arrived: %v", p.slot, len(missing), missing[:min(len(missing), 10)])
