@@ -177,6 +177,39 @@ func TestLateReceiptMisleadsNoRefill(t *testing.T) {
 	})
 }
 
+// According to docs/guides/high-availability.md, a takeover is immediate, or takes about 10 seconds. The clock is simulated.
+func TestStandbyTakesOverInTime(t *testing.T) {
+	for name, failure := range map[string]struct {
+		apply func(leader *process)
+		limit time.Duration
+	}{
+		"exit":      {(*process).kill, time.Second},
+		"hang":      {func(p *process) { p.frozenUntil = time.Now().Add(time.Minute) }, 12 * time.Second},
+		"lose NATS": {func(p *process) { p.natsUnreachable = true }, 12 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, func(w *world, leader *process) {
+				w.startProcess()
+				w.wait(time.Second)
+
+				failure.apply(leader)
+				failedAt := time.Now()
+				w.postgres.commit("e")
+
+				w.waitUntil(func() bool {
+					w.postgres.runBackgroundTasks()
+
+					return len(w.stream.messages) > 0
+				})
+
+				if took := time.Since(failedAt); took > failure.limit {
+					w.t.Errorf("the event was delivered after %s, want at most %s", took, failure.limit)
+				}
+			})
+		})
+	}
+}
+
 // The successor publishes the event at a position before the one at which the former leader has sent it.
 func TestFormerLeaderYieldsToAnEarlierPosition(t *testing.T) {
 	runScenario(t, func(w *world, former *process) {

@@ -132,12 +132,8 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 	}
 
 	leader.Kill()
-	killed := time.Now()
 	o.insert("standby", 10)
 	o.expectAll()
-	if took := time.Since(killed); took > 5*time.Second {
-		t.Errorf("the standby delivered after %s", took)
-	}
 
 	o.waitConfirmed()
 	second.stop()
