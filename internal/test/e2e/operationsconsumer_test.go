@@ -189,13 +189,13 @@ func (r *recorder) noteDestroyed(remaining []arrival) {
 func (p *pipeline) drain() (lastSequence uint64) {
 	p.tb.Helper()
 
-	lastSequence = p.readStreamInfo().State.LastSeq
+	lastSequence = p.readStreamState().LastSeq
 	stored := p.readStored()
 
 	testenv.Eventually(p.tb, testenv.Timeout, func() error {
 		// A work queue cannot be read by a second consumer, but it removes each message that has been received.
 		if p.setup.isWorkQueue {
-			if state := p.readStreamInfo().State; state.Msgs > 0 && state.FirstSeq <= lastSequence {
+			if state := p.readStreamState(); state.Msgs > 0 && state.FirstSeq <= lastSequence {
 				return fmt.Errorf("work queue %s still has message %d", p.stream, state.FirstSeq)
 			}
 		}

@@ -76,6 +76,18 @@ func (p *pipeline) readStreamInfo() (info *jetstream.StreamInfo) {
 	return info
 }
 
+// readStreamState fails the seed if there is no stream.
+func (p *pipeline) readStreamState() jetstream.StreamState {
+	p.tb.Helper()
+
+	info := p.readStreamInfo()
+	if info == nil {
+		p.site.failf("stream %s does not exist", p.stream)
+	}
+
+	return info.State
+}
+
 // hasStream reports false after an operation has deleted the stream, until a hint has created another.
 func (p *pipeline) hasStream() bool { return p.readStreamInfo() != nil }
 
@@ -323,12 +335,12 @@ func (s *site) takeStreamBackup() func() {
 			defer s.refunds.startForwarders()
 		}
 
-		replaced := s.orders.readStreamInfo().State
+		replaced := s.orders.readStreamState()
 
 		restore()
 		s.waitForNATS()
 
-		restored := s.orders.readStreamInfo().State
+		restored := s.orders.readStreamState()
 		s.note("  restoring sequences from %d over a stream that ended at %d", restored.FirstSeq, replaced.LastSeq)
 	}
 
