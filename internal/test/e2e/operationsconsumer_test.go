@@ -185,7 +185,7 @@ func (r *recorder) noteDestroyed(remaining []arrival) {
 // drain waits until the consumer has received what the stream holds now, and returns the stream's last sequence.
 //
 // The counters in the consumer's info cannot show that. In a cluster, a consumer that was just created or restored
-// can report no pending messages before it has delivered them, and can go on reporting one afterward.
+// can report no pending messages before it has delivered them.
 func (p *pipeline) drain() (lastSequence uint64) {
 	p.tb.Helper()
 
