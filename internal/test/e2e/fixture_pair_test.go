@@ -105,9 +105,9 @@ func (p *pair) waitReplayed() {
 
 	const replayedSQL = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn"
 
-	markerLSN := p.value(emitMarkerSQL)
+	markerLSN := emitMarker(p.tb, p.databaseURL)
 
-	testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
+	testenv.Eventually(p.tb, walTimeout, func() error {
 		if testenv.Query(p.tb, p.standby.URL("postgres"), replayedSQL, markerLSN)[0] != "t" {
 			return fmt.Errorf("the standby has not replayed %s", markerLSN)
 		}

@@ -137,7 +137,7 @@ func (c *patroniCluster) startPooledLoad() *load {
 func (c *patroniCluster) waitReplica() {
 	c.tb.Helper()
 
-	markerLSN := testenv.Query(c.tb, c.primary.url("postgres"), emitMarkerSQL)[0]
+	markerLSN := emitMarker(c.tb, c.primary.url("postgres"))
 	c.replica.waitUntil("SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn", markerLSN)
 	c.replica.waitHealthy("/replica")
 }

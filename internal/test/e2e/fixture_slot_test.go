@@ -15,9 +15,25 @@ import (
 
 // This file observes the replication slot, writes WAL for it to read, and makes it miss rows.
 
-// emitMarkerSQL returns an LSN after every earlier commit. The message is transactional because an
-// idle server can otherwise take seconds to flush it.
-const emitMarkerSQL = "SELECT pg_logical_emit_message(true, 'test', '')::text"
+// walTimeout is how long a slot or a standby server may take to reach an LSN. It allows for a
+// standby that first has to be rewound and restarted.
+const walTimeout = 4 * testenv.Timeout
+
+// emitMarker commits a message to the WAL, and returns an LSN after every earlier commit. With
+// synchronous replication, emitMarker blocks until the standby server has received the message.
+func emitMarker(tb testing.TB, databaseURL string) string {
+	tb.Helper()
+
+	// The message is transactional because an idle server can otherwise take seconds to flush it.
+	const emitSQL = "SELECT pg_logical_emit_message(true, 'test', '')::text"
+
+	values, err := testenv.TryQuery(testenv.Context(tb, walTimeout), databaseURL, emitSQL)
+	if err != nil {
+		tb.Fatalf("commit a marker to the WAL: %v", err)
+	}
+
+	return values[0]
+}
 
 // waitConfirmed waits until the slot has confirmed every transaction committed so far, and no event is
 // queued. Unlike deliverAll, it tolerates a gap and a slot that is being replaced.
@@ -26,8 +42,8 @@ func (o *outbox) waitConfirmed() {
 
 	const confirmedSQL = "SELECT confirmed_flush_lsn >= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = $2"
 
-	markerLSN := o.value(emitMarkerSQL)
-	testenv.Eventually(o.tb, 4*testenv.Timeout, func() error {
+	markerLSN := emitMarker(o.tb, o.databaseURL)
+	testenv.Eventually(o.tb, walTimeout, func() error {
 		ctx := testenv.Context(o.tb, testenv.Timeout)
 		confirmed, err := testenv.TryQuery(ctx, o.databaseURL, confirmedSQL, markerLSN, o.slot)
 		if err != nil {
@@ -108,7 +124,7 @@ func (o *outbox) waitSlotNeedsNoOlderWAL() {
 
 	const restartedSQL = "SELECT restart_lsn >= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = $2"
 
-	markerLSN := o.value(emitMarkerSQL)
+	markerLSN := emitMarker(o.tb, o.databaseURL)
 
 	// The restart LSN moves to a standby snapshot, which each checkpoint logs. PostgreSQL ignores a
 	// snapshot while an earlier one is unconfirmed, so one checkpoint is not always enough.

@@ -336,7 +336,7 @@ func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 	// Without the permission, events wait in the WAL.
 	o.replaceForwarderSubjects(recipe.nextNATSConfig())
 	o.insert("denied", 1)
-	firstDeniedLSN := parseLSN(t, o.value(emitMarkerSQL))
+	firstDeniedLSN := parseLSN(t, emitMarker(t, o.databaseURL))
 	o.insert("also denied", 2)
 
 	f.waitNotReady()
