@@ -2,6 +2,7 @@ package prune
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
 	"testing"
@@ -42,6 +43,43 @@ func TestIntervalFollowsTheRetentionWithinBounds(t *testing.T) {
 		if got, _ := runFor(t, 2*time.Hour, retention, Result{}); got != want {
 			t.Errorf("retention %s: %d runs in two hours, want %d", retention, got, want)
 		}
+	}
+}
+
+func TestPauseAfterAFailedRunGrowsWithItsDuration(t *testing.T) {
+	t.Parallel()
+
+	const retention = 10 * time.Minute
+
+	for duration, want := range map[time.Duration]time.Duration{
+		0:               5 * time.Second,
+		2 * time.Second: 40 * time.Second,
+		time.Minute:     retention,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), 2*retention)
+			defer cancel()
+
+			var startTimes []time.Time
+
+			isStreaming := func() bool { return true }
+			fail := func(context.Context) (Result, error) {
+				startTimes = append(startTimes, time.Now())
+				<-time.After(duration) // The clock is simulated.
+
+				return Result{}, errors.New("permission denied")
+			}
+
+			Periodically(ctx, slog.New(slog.DiscardHandler), retention, isStreaming, fail)
+
+			if len(startTimes) < 2 {
+				t.Fatalf("a failed run of %s was not repeated", duration)
+			}
+
+			if got := startTimes[1].Sub(startTimes[0]); got != want {
+				t.Errorf("a failed run of %s was repeated after %s, want %s", duration, got, want)
+			}
+		})
 	}
 }
 

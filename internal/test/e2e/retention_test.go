@@ -3,6 +3,7 @@ package e2e
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -48,7 +49,10 @@ func TestFailingRetentionShowsUntilItsHintIsFollowed(t *testing.T) {
 	o.waitVerdict("delivering", exitOK)
 	expectContains(t, o.expectBare("status"), "may not insert into archive", finding.Fix)
 
+	// The pause before the next run grows with the duration of the failed run, up to one minute.
 	o.exec(finding.Fix)
+	f.WaitLine(`"msg":"deleted old rows"`, time.Minute+testenv.Timeout)
+
 	o.expectValue("3", "SELECT count(*)::text FROM outbox_archive")
 	f.waitMetric("outbox_cdc_retention_failing", 0)
 	o.waitCheckReports("retention-failing", false)
