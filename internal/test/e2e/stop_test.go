@@ -130,10 +130,11 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	restart := func(situation string) {
 		t.Helper()
 
-		start := time.Now()
+		// If the forwarder keeps its connection, the shutdown either never ends, or ends only
+		// after wal_sender_timeout.
 		stopServer(t, cluster, devstack.StopFast)
-		if elapsed := time.Since(start); elapsed > 8*time.Second {
-			t.Errorf("%s: the server took %s to stop", situation, elapsed)
+		if strings.Contains(cluster.LogTail(), "replication timeout") {
+			t.Errorf("%s: the server had to wait for wal_sender_timeout", situation)
 		}
 
 		startServer(t, cluster)
