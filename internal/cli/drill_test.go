@@ -55,7 +55,6 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": server.URL()}
 
 	drill := env.start(t, "drill", "--observe", "--duration", "1h", "--log-level", "debug")
-	drill.WaitLine(`node=[AB] .*state=streaming`, 2*testenv.Timeout)
 	drill.WaitLine("stands by", 2*testenv.Timeout)
 
 	server.Stop()
@@ -67,6 +66,10 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 	drill.Signal(syscall.SIGINT)
 	drill.WaitLine("once and in order", 2*testenv.Timeout)
 	drill.WaitExit(0, testenv.Timeout)
+
+	if !regexp.MustCompile(`node=[AB] .*state=streaming`).MatchString(drill.Stderr()) {
+		t.Error("the debug log does not contain the records of the drill's forwarders")
+	}
 }
 
 func TestObservingDrillReportsOneNumberPerOutage(t *testing.T) {

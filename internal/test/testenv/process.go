@@ -136,7 +136,8 @@ func (p *Program) output(sources source) string {
 }
 
 // WaitLine waits for a line that matches the regular expression and returns it. Each call resumes
-// after the previous match.
+// after the previous match. Standard output and standard error are read independently, so
+// consecutive calls must not rely on the order of a line on one relative to a line on the other.
 func (p *Program) WaitLine(pattern string, timeout time.Duration) (found string) {
 	p.tb.Helper()
 
