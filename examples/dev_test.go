@@ -34,7 +34,7 @@ func startDev(t *testing.T) devServers {
 	})
 
 	exported := func(name string) string {
-		_, quoted, _ := strings.Cut(dev.WaitLine("^export "+name+"=", 2*testenv.Timeout), "=")
+		_, quoted, _ := strings.Cut(dev.WaitLine("^export "+name+"=", testenv.NewServerTimeout), "=")
 		return strings.Trim(quoted, "'")
 	}
 

@@ -50,7 +50,7 @@ func readExports(dev *testenv.Program) environment {
 	env := environment{}
 
 	for _, variable := range []string{"DATABASE_URL", "NATS_URL"} {
-		line := dev.WaitLine("^export "+variable+"='.*'$", 2*testenv.Timeout)
+		line := dev.WaitLine("^export "+variable+"='.*'$", testenv.NewServerTimeout)
 		env[variable] = strings.Split(line, "'")[1]
 	}
 

@@ -102,7 +102,7 @@ func startPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 
 	opts.BinDir = cmp.Or(opts.BinDir, os.Getenv(BinDirEnv))
 	opts.TrustAuth = true
-	server, err := devstack.StartPostgres(Context(tb, 2*Timeout), opts)
+	server, err := devstack.StartPostgres(Context(tb, NewServerTimeout), opts)
 	if err != nil {
 		tb.Fatal(err)
 	}

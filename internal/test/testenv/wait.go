@@ -9,6 +9,10 @@ import (
 // Timeout is long enough for any single step of a test on a busy machine.
 const Timeout = 30 * time.Second
 
+// NewServerTimeout is long enough to create and start a PostgreSQL server. initdb needs so much
+// processor time that it can take more than a minute while other tests run.
+const NewServerTimeout = 6 * Timeout
+
 const (
 	minPollInterval = 2 * time.Millisecond
 	maxPollInterval = 200 * time.Millisecond
