@@ -125,15 +125,18 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
-	f := o.startStreaming("--max-in-flight", "64", "--max-in-flight-bytes", "256KiB")
+
+	// If the forwarder waits for this timeout, the server does not stop within the deadline of stopServer.
+	f := o.startStreaming("--max-in-flight", "64", "--max-in-flight-bytes", "256KiB", "--shutdown-timeout", "10m")
 
 	restart := func(situation string) {
 		t.Helper()
 
-		// If the forwarder keeps its connection, the shutdown either never ends, or ends only
-		// after wal_sender_timeout.
 		stopServer(t, cluster, devstack.StopFast)
-		if strings.Contains(cluster.LogTail(), "replication timeout") {
+
+		// The server also stops if it has disconnected a silent forwarder.
+		logParts := strings.Split(cluster.LogTail(), "received fast shutdown request")
+		if shutdownLog := logParts[len(logParts)-1]; strings.Contains(shutdownLog, "replication timeout") {
 			t.Errorf("%s: the server had to wait for wal_sender_timeout", situation)
 		}
 
