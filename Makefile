@@ -80,16 +80,16 @@ test: ## run the essential tests against real servers, in 4 minutes; select any 
 	@TEST_FLAGS=$${TEST_FLAGS:--short} .ci/test
 
 .PHONY: test-slow
-test-slow: ## like test, but also the slow ones: most that start the binary, the runbooks, the recipes and the examples
+test-slow: ## run the tests that test leaves out: most that start the binary, the runbooks, the recipes and the examples
 	@.ci/need pgbouncer
 	@# Five tests at a time keep two cores busy. More would only delay each of them.
-	@TEST_TIMEOUT=40m TEST_FLAGS='-parallel 5 -skip ^TestHuge' .ci/test
+	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-parallel 5 -run $$slow -skip ^TestHuge" .ci/test
 	@# These take so much memory that tests beside them time out.
 	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test-slow, but with the race detector, which takes about twice as long
+test-race: ## like test and test-slow together, but with the race detector, which takes about twice as long
 	@.ci/need cc
 	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test

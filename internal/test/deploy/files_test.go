@@ -80,7 +80,7 @@ func TestShellScriptsPassShellCheck(t *testing.T) {
 		}
 	}
 
-	succeedIn(t, root, condaTool(t, "shellcheck"), scripts...)
+	succeedIn(t, root, condaTool(t, "shellcheck"), append([]string{"--external-sources"}, scripts...)...)
 }
 
 var (
