@@ -1,4 +1,4 @@
-package health
+package damage
 
 import (
 	"context"
@@ -12,13 +12,25 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/continuity"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
-// Damage lists the problems with events that need an operator. There are three kinds:
+// Store reads the damage of one outbox. It is safe for concurrent use if its connection is.
+type Store struct {
+	db statedb.DB
+}
+
+// New returns the Store of an outbox.
+func New(conn statedb.Conn, outbox definition.Outbox) Store {
+	return Store{db: statedb.New(conn, outbox)}
+}
+
+// List lists the problems with events that need an operator. There are three kinds:
 //   - [Missing] events have outbox rows but no messages. The recover command publishes them.
 //   - [ledger.Lost] events have neither rows nor messages.
 //   - [ledger.Orphaned] events have messages, but a failover has destroyed their rows.
@@ -26,9 +38,9 @@ import (
 // The last two are called incidents: nothing can repair them, and the operator can only accept them.
 // Every command that reports, repairs or accepts damage uses this value, so the commands cannot
 // disagree.
-type Damage []DamageItem
+type List []Item
 
-// Missing is a kind of [Damage]. Unlike the other values of [ledger.State], it is never stored in a receipt.
+// Missing is a kind of [List]. Unlike the other values of [ledger.State], it is never stored in a receipt.
 const Missing ledger.State = "missing"
 
 // Cause is how some damage has come about.
@@ -45,7 +57,7 @@ const (
 // GapReason explains [CauseGap].
 const GapReason = "the slot has skipped these rows, and will not deliver them"
 
-// Limits on the event IDs that a [DamageItem] lists.
+// Limits on the event IDs that a [Item] lists.
 const (
 	// FewIDs suits a document that is refreshed every few seconds.
 	FewIDs = 100
@@ -54,8 +66,8 @@ const (
 	ManyIDs = 100_000
 )
 
-// DamageItem is the damage of one kind and cause.
-type DamageItem struct {
+// Item is the damage of one kind and cause.
+type Item struct {
 	// ID has 8 hexadecimal digits. It changes if further events suffer the same damage.
 	ID string `json:"id"`
 
@@ -92,7 +104,7 @@ func damageID(values ...any) string {
 }
 
 // Describe returns one clause that says what has happened, and names up to maxIDs events.
-func (i DamageItem) Describe(maxIDs int) string {
+func (i Item) Describe(maxIDs int) string {
 	const unnamed = "events may be lost: the slot was interrupted, and rows are deleted by something other than prune"
 
 	count := i.Events
@@ -127,8 +139,8 @@ func (i DamageItem) Describe(maxIDs int) string {
 }
 
 // OfKind returns the items of some kinds. The result is not nil.
-func (d Damage) OfKind(kinds ...ledger.State) Damage {
-	selected := Damage{}
+func (d List) OfKind(kinds ...ledger.State) List {
+	selected := List{}
 
 	for _, item := range d {
 		if slices.Contains(kinds, item.Kind) {
@@ -140,12 +152,12 @@ func (d Damage) OfKind(kinds ...ledger.State) Damage {
 }
 
 // Incidents returns the items that no command can repair. The result is not nil.
-func (d Damage) Incidents() Damage {
+func (d List) Incidents() List {
 	return d.OfKind(ledger.Lost, ledger.Orphaned)
 }
 
 // Events returns the number of events of a kind.
-func (d Damage) Events(kind ledger.State) (count int64) {
+func (d List) Events(kind ledger.State) (count int64) {
 	for _, item := range d.OfKind(kind) {
 		count += item.Events
 	}
@@ -153,22 +165,22 @@ func (d Damage) Events(kind ledger.State) (count int64) {
 	return count
 }
 
-// Damage returns [Store.StreamDamage] and [Store.RecordedDamage], with up to [ManyIDs] events each. The result is
+// All returns [Store.OfStream] and [Store.Recorded], with up to [ManyIDs] events each. The result is
 // not nil.
-func (s Store) Damage(ctx context.Context, history continuity.History) (Damage, error) {
-	inStream, err := s.StreamDamage(ctx, history)
+func (s Store) All(ctx context.Context, history continuity.History) (List, error) {
+	inStream, err := s.OfStream(ctx, history)
 	if err != nil {
 		return nil, err
 	}
 
-	recorded, err := s.RecordedDamage(ctx, ManyIDs)
+	recorded, err := s.Recorded(ctx, ManyIDs)
 
-	return append(append(Damage{}, inStream...), recorded...), err
+	return append(append(List{}, inStream...), recorded...), err
 }
 
-// StreamDamage returns the damage that only the stream reveals, which is [CauseFormerStream]. If history does not show
+// OfStream returns the damage that only the stream reveals, which is [CauseFormerStream]. If history does not show
 // that, it makes no request.
-func (s Store) StreamDamage(ctx context.Context, history continuity.History) (Damage, error) {
+func (s Store) OfStream(ctx context.Context, history continuity.History) (List, error) {
 	if history.Outcome != continuity.Recreated {
 		return nil, nil
 	}
@@ -177,12 +189,12 @@ func (s Store) StreamDamage(ctx context.Context, history continuity.History) (Da
 	item := FormerStream(history)
 	item.Events = queued.Refills
 
-	return Damage{item}, err
+	return List{item}, err
 }
 
 // FormerStream returns the item for a stream that was [continuity.Recreated]. It leaves Events zero.
-func FormerStream(history continuity.History) DamageItem {
-	return DamageItem{
+func FormerStream(history continuity.History) Item {
+	return Item{
 		ID:       damageID(CauseFormerStream, history.Stream.CreatedAt.UnixMilli(), history.Newest.Number, history.Newest.Mark.MessageID),
 		Kind:     Missing,
 		Cause:    CauseFormerStream,
@@ -191,9 +203,9 @@ func FormerStream(history continuity.History) DamageItem {
 	}
 }
 
-// RecordedDamage returns the damage that is recorded in PostgreSQL: the rows that the slot has
+// Recorded returns the damage that is recorded in PostgreSQL: the rows that the slot has
 // missed, and the incidents. Each item lists up to maxIDs events.
-func (s Store) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) {
+func (s Store) Recorded(ctx context.Context, maxIDs int) (List, error) {
 	gap, err := s.reportedGap(ctx, maxIDs)
 	if err != nil {
 		return nil, err
@@ -215,7 +227,7 @@ const reportedGapSQL = `
 	HAVING count(*) > 0`
 
 // reportedGap returns the gap as one item with up to maxIDs event IDs, or nil if there is no gap.
-func (s Store) reportedGap(ctx context.Context, maxIDs int) (Damage, error) {
+func (s Store) reportedGap(ctx context.Context, maxIDs int) (List, error) {
 	type gap struct {
 		Events   int64
 		EventIDs []string
@@ -229,7 +241,7 @@ func (s Store) reportedGap(ctx context.Context, maxIDs int) (Damage, error) {
 
 	found := gaps[0]
 
-	return Damage{{
+	return List{{
 		ID:       damageID(CauseGap, found.LastID, found.Events, found.EventIDs[0]),
 		Kind:     Missing,
 		Cause:    CauseGap,
@@ -263,7 +275,7 @@ const incidentsSQL = `
 	ORDER BY state`
 
 // OpenIncidents returns the open incidents: at most one item for each kind, with up to maxIDs event IDs.
-func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (Damage, error) {
+func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (List, error) {
 	type incident struct {
 		Kind         ledger.State
 		Events       int64
@@ -280,9 +292,9 @@ func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (Damage, error) {
 
 	incidents, err := statedb.Collect[incident](ctx, s.db, "read receipts", incidentsSQL, s.db.Source, maxIDs)
 
-	damage := make(Damage, len(incidents))
+	items := make(List, len(incidents))
 	for i, found := range incidents {
-		damage[i] = DamageItem{
+		items[i] = Item{
 			ID:            damageID(found.Kind, found.LastID, found.Until.UnixMicro(), found.Events),
 			Kind:          found.Kind,
 			Reason:        reasons[found.Kind],
@@ -294,7 +306,7 @@ func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (Damage, error) {
 		}
 	}
 
-	return damage, err
+	return items, err
 }
 
 // LogUnnamedLoss logs that events may be lost whose IDs are unknown, because neither a slot nor a row
@@ -302,4 +314,25 @@ func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (Damage, error) {
 func LogUnnamedLoss(log *slog.Logger, hint string) {
 	log.Error("events may be lost", "code", fault.CodeIncident,
 		"reason", "the slot was interrupted, and rows are deleted by something other than prune", "hint", hint)
+}
+
+// queueLenSQL adds the stored receipts after number $2 and up to $3 to the refills.
+const queueLenSQL = `
+	SELECT requested,
+	       refills + (SELECT coalesce(sum(events), 0)
+	                  FROM {schema}.outbox_receipt
+	                  WHERE source = $1 AND state = 'stored' AND number > $2 AND number <= $3)
+	FROM (` + republish.LenSQL + `) queue`
+
+// QueueLen counts the queued events. It includes those that history shows the stream to have lost, although no leader
+// has queued them yet.
+func (s Store) QueueLen(ctx context.Context, history continuity.History) (republish.Len, error) {
+	var queued republish.Len
+
+	err := s.db.QueryRow(ctx, queueLenSQL, s.db.Source, history.LastIntact.Number, history.Newest.Number).Scan(&queued.Requested, &queued.Refills)
+	if err != nil {
+		return republish.Len{}, fmt.Errorf("count queued events: %w", err)
+	}
+
+	return queued, nil
 }

@@ -1,4 +1,4 @@
-package compare
+package gap
 
 import (
 	"context"
@@ -12,10 +12,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
-// Gap is the result of a comparison: the rows that have no receipt, and that the slot will not deliver either.
+// Rows is the result of a comparison: the rows that have no receipt, and that the slot will not deliver either.
 // Its methods write a [Decision] about them to the ledger, where the leader finds those that it is to publish.
-type Gap struct {
-	*Session
+type Rows struct {
+	*Workspace
 
 	Base       Baseline
 	Scope      Scope
@@ -30,17 +30,17 @@ type Gap struct {
 }
 
 // NoGap returns the empty result, for a part of the table that is known to have no undelivered rows.
-func (b Baseline) NoGap(rows Scope) Gap {
-	return Gap{Session: b.Session, Base: b, Scope: rows, candidates: newCandidates(b.Conn)}
+func (b Baseline) NoGap(rows Scope) Rows {
+	return Rows{Workspace: b.Workspace, Base: b, Scope: rows, candidates: newCandidates(b.Conn)}
 }
 
 // Count returns the number of rows of some kinds.
-func (g Gap) Count(kinds ...Kind) int64 {
+func (g Rows) Count(kinds ...Kind) int64 {
 	return g.candidates.count(kinds...)
 }
 
 // IsEmpty reports whether there are no found or reported rows.
-func (g Gap) IsEmpty() bool {
+func (g Rows) IsEmpty() bool {
 	return g.candidates.isEmpty()
 }
 
@@ -54,7 +54,7 @@ const markOlderSQL = `
 // MarkOlder keeps the missed rows before the cursor from being published automatically if the
 // interruption is only suspected, as after any crash. Say that an old partition has been attached again
 // after its receipts were deleted. The next crash must not republish all its rows.
-func (g Gap) MarkOlder(ctx context.Context) error {
+func (g Rows) MarkOlder(ctx context.Context) error {
 	if g.Base.State.Interruption == ledger.Certain || g.candidates.count(Found) == 0 {
 		return nil
 	}
@@ -83,7 +83,7 @@ const (
 )
 
 // MarkUnchosen gives the kind Unchosen to the candidates that do not match the user's condition.
-func (g Gap) MarkUnchosen(ctx context.Context, chosen outboxtable.Condition) error {
+func (g Rows) MarkUnchosen(ctx context.Context, chosen outboxtable.Condition) error {
 	g.Progress.Begin("choosing rows", 0)
 
 	err := pgx.BeginFunc(ctx, g.Conn, func(tx pgx.Tx) error {
@@ -168,7 +168,7 @@ type Counts struct {
 }
 
 // CountEvents returns what recording a decision would do.
-func (g Gap) CountEvents(decided Decision) Counts {
+func (g Rows) CountEvents(decided Decision) Counts {
 	return Counts{
 		Queued:  g.candidates.count(decided.Publish...),
 		Skipped: g.candidates.count(decided.Skip...) + g.candidates.count(decided.Accept...),
@@ -179,7 +179,7 @@ func (g Gap) CountEvents(decided Decision) Counts {
 
 // ChangesLedger reports whether recording a decision would make a difference. It does not if an audit
 // finds the gap that it has reported a minute ago.
-func (g Gap) ChangesLedger(decided Decision) bool {
+func (g Rows) ChangesLedger(decided Decision) bool {
 	hasNewRows := g.candidates.count(Found, Older) > 0
 	reportsSameGap := g.CountEvents(decided) == Counts{Gap: g.Base.State.GapEvents}
 
@@ -187,7 +187,7 @@ func (g Gap) ChangesLedger(decided Decision) bool {
 }
 
 // Commit records a decision, and runs finish in the same transaction.
-func (g Gap) Commit(ctx context.Context, decided Decision, finish func() error) (Counts, error) {
+func (g Rows) Commit(ctx context.Context, decided Decision, finish func() error) (Counts, error) {
 	// The transaction covers every use of the connection.
 	err := pgx.BeginFunc(ctx, g.Conn, func(pgx.Tx) error {
 		if err := g.record(ctx, decided); err != nil {
@@ -205,12 +205,12 @@ func (g Gap) Commit(ctx context.Context, decided Decision, finish func() error) 
 
 // CommitExclusive commits a decision together with the stage that setup has reached. The session must
 // stem from [OpenExclusive].
-func (g Gap) CommitExclusive(ctx context.Context, decided Decision, stage ledger.SetupStage) (Counts, error) {
+func (g Rows) CommitExclusive(ctx context.Context, decided Decision, stage ledger.SetupStage) (Counts, error) {
 	return g.Commit(ctx, decided, func() error { return g.Ledger.Source.SaveDecision(ctx, stage, g.Base.Fingerprint.RowIdentity) })
 }
 
 // record writes the receipts and the gap of a decision, within a transaction of the caller.
-func (g Gap) record(ctx context.Context, decided Decision) error {
+func (g Rows) record(ctx context.Context, decided Decision) error {
 	if !g.ChangesLedger(decided) {
 		return nil
 	}
@@ -253,7 +253,7 @@ func (g Gap) record(ctx context.Context, decided Decision) error {
 }
 
 // queue writes the requests for the rows that a decision publishes.
-func (g Gap) queue(ctx context.Context, decided Decision) error {
+func (g Rows) queue(ctx context.Context, decided Decision) error {
 	if len(g.ranges) == 0 {
 		_, err := g.Ledger.Queue.Enqueue(ctx, decided.Request, g.candidates.ids(decided.Publish...))
 

@@ -1,14 +1,14 @@
-// Package compare answers one question: which rows of the outbox table are undelivered, and will stay so unless someone
+// Package gap answers one question: which rows of the outbox table are undelivered, and will stay so unless someone
 // acts? Those rows are a gap.
 //
 // A comparison works by elimination: rows become candidates, and each kind of evidence rules some of them out. Each step
 // is a type, which the step before it returns, so they cannot be taken in another order:
 //
-//	Session    a connection that is prepared for comparisons
+//	Workspace  a connection that is prepared for comparisons
 //	Baseline   the state of the ledger, before any row is read
 //	Selection  the rows that have no receipt                         4 5 6 7 8
 //	Examined   the same, once it is known what the slot holds        4 5 6 7 8, of which 7 and 8 are in the slot
-//	Gap        the rows that no evidence has ruled out               4 5 6
+//	Rows       the rows that no evidence has ruled out               4 5 6
 //
 // The caller then commits a [Decision], which has the rows of the gap published, given up, or reported to an operator.
 // Nothing here publishes, reads a payload or blocks a producer.
@@ -26,4 +26,4 @@
 //
 // A barrier is an empty message in the WAL. Once the slot has passed it, the slot has delivered whatever it is going to
 // deliver of the earlier commits.
-package compare
+package gap

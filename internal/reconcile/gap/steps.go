@@ -1,4 +1,4 @@
-package compare
+package gap
 
 import (
 	"context"
@@ -22,7 +22,7 @@ import (
 // On a busy outbox, most candidates are merely still in the replication slot, so nothing can be
 // decided before the slot has been [Examined].
 type Selection struct {
-	*Session
+	*Workspace
 
 	Base       Baseline
 	Scope      Scope
@@ -82,7 +82,7 @@ func (b Baseline) selectRows(ctx context.Context, rows Scope, excluded eventid.Q
 		return Selection{}, err
 	}
 
-	s := Selection{Session: b.Session, Base: b, Scope: rows, candidates: newCandidates(b.Conn)}
+	s := Selection{Workspace: b.Workspace, Base: b, Scope: rows, candidates: newCandidates(b.Conn)}
 
 	statement := b.Table.SQL(selectRowsSQL, "{scope}", rows.condition, "{excluded}", string(excluded))
 	if _, err := s.candidates.modify(ctx, statement, rows.args...); err != nil {
@@ -133,7 +133,7 @@ func (s Selection) ruleOutUnreceipted(ctx context.Context, reader continuity.Str
 }
 
 // listUnreceipted lists the events with a UUID whose messages follow the last intact receipt.
-func (s *Session) listUnreceipted(ctx context.Context, reader continuity.Stream, history continuity.History) (eventList, error) {
+func (s *Workspace) listUnreceipted(ctx context.Context, reader continuity.Stream, history continuity.History) (eventList, error) {
 	if history.Stream.Messages == 0 {
 		return eventList{}, nil
 	}
@@ -160,7 +160,7 @@ const countRefillSQL = `
 	  AND NOT EXISTS (SELECT FROM ({published}) event WHERE event.event_id = {event_id} COLLATE "default")`
 
 // CountRefill returns how many events a refill publishes: those that the stream has lost, and that still have a row.
-func (s *Session) CountRefill(ctx context.Context, reader continuity.Stream, history continuity.History) (count int64, err error) {
+func (s *Workspace) CountRefill(ctx context.Context, reader continuity.Stream, history continuity.History) (count int64, err error) {
 	published, err := s.listUnreceipted(ctx, reader, history)
 	if err != nil {
 		return 0, err
@@ -238,25 +238,25 @@ func (s Selection) SkipSlotExamination() Examined {
 }
 
 // NarrowToGap removes the candidates that have been delivered or are going to be. What remains is a gap.
-func (e Examined) NarrowToGap(ctx context.Context) (Gap, error) {
+func (e Examined) NarrowToGap(ctx context.Context) (Rows, error) {
 	e.Progress.Begin("comparing event IDs", 0)
 
 	if err := e.RuleOutPending(ctx); err != nil {
-		return Gap{}, err
+		return Rows{}, err
 	}
 
 	// The leader has written more receipts while the slot was examined.
 	if err := e.ruleOutAccountedForSince(ctx); err != nil {
-		return Gap{}, err
+		return Rows{}, err
 	}
 	if e.candidates.count(Reported) > 0 {
 		if _, err := e.candidates.modify(ctx, e.Table.SQL(markDeletedSQL)); err != nil {
-			return Gap{}, err
+			return Rows{}, err
 		}
 	}
 
-	gap := Gap{
-		Session:    e.Session,
+	gap := Rows{
+		Workspace:  e.Workspace,
 		Base:       e.Base,
 		Scope:      e.Scope,
 		candidates: e.candidates,
@@ -278,9 +278,9 @@ func (e Examined) NarrowToGap(ctx context.Context) (Gap, error) {
 
 // NarrowToGapUsingStream is like NarrowToGap, but a message in the stream counts as a delivery even
 // without its receipt. The stream may be nil.
-func (e Examined) NarrowToGapUsingStream(ctx context.Context, stream continuity.Stream) (Gap, error) {
+func (e Examined) NarrowToGapUsingStream(ctx context.Context, stream continuity.Stream) (Rows, error) {
 	if err := e.ruleOutUnreceipted(ctx, stream); err != nil {
-		return Gap{}, err
+		return Rows{}, err
 	}
 
 	return e.NarrowToGap(ctx)
@@ -312,15 +312,15 @@ func (e Examined) List(ctx context.Context, limit int) ([]string, error) {
 }
 
 // FindGap takes all the steps from a baseline to a gap, for a command that also copes with an unusable slot.
-func (b Baseline) FindGap(ctx context.Context, rows Scope, stream continuity.Stream) (Gap, error) {
+func (b Baseline) FindGap(ctx context.Context, rows Scope, stream continuity.Stream) (Rows, error) {
 	selected, err := b.SelectUnaccounted(ctx, rows)
 	if err != nil {
-		return Gap{}, err
+		return Rows{}, err
 	}
 
 	examinedRows, err := selected.ExamineSlot(ctx)
 	if err != nil {
-		return Gap{}, err
+		return Rows{}, err
 	}
 
 	return examinedRows.NarrowToGapUsingStream(ctx, stream)

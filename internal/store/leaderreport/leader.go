@@ -1,4 +1,4 @@
-package health
+package leaderreport
 
 import (
 	"context"
@@ -10,11 +10,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// StateFailed is the [LeaderReport.State] of a leader that needs an operator.
+// StateFailed is the [Report.State] of a leader that needs an operator.
 const StateFailed = "failed"
 
-// LeaderReport is what the process that held the slot last has reported about itself.
-type LeaderReport struct {
+// Report is what the process that held the slot last has reported about itself.
+type Report struct {
 	Host  string    `json:"host"`
 	Slot  string    `json:"slot"`
 	State string    `json:"state"`
@@ -29,7 +29,7 @@ type LeaderReport struct {
 	// Mode is the publishing mode.
 	Mode string `json:"mode,omitempty"`
 
-	LeaderOptions
+	Options
 
 	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any. They remain
 	// after a shutdown if the error needs an operator.
@@ -54,7 +54,7 @@ type LeaderReport struct {
 }
 
 // NeedsOperator reports whether the leader has stopped at an error that it cannot resolve.
-func (r LeaderReport) NeedsOperator() bool {
+func (r Report) NeedsOperator() bool {
 	return r.State == StateFailed
 }
 
@@ -64,8 +64,8 @@ type RetentionFailure struct {
 	Hint   string `json:"hint"`
 }
 
-// LeaderOptions are the options of a leader on which the findings of the check command depend.
-type LeaderOptions struct {
+// Options are the options of a leader on which the findings of the check command depend.
+type Options struct {
 	// Prunes means that it runs with --retention.
 	Prunes bool `json:"prunes,omitempty"`
 
@@ -100,7 +100,7 @@ const reportLeaderSQL = `
 // ReportLeader stores a report. If another process holds the slot by now, the report only replaces
 // one with the same WalsenderPID. A former leader can thus say why it has stopped, but never
 // overwrites the report of its successor.
-func (s Store) ReportLeader(ctx context.Context, report LeaderReport) error {
+func (s Store) ReportLeader(ctx context.Context, report Report) error {
 	return pg.Exec(ctx, s.db.Conn, "report leader state", s.db.SQL(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
 		s.db.Source, report, report.Slot, report.WalsenderPID)
 }
@@ -108,8 +108,8 @@ func (s Store) ReportLeader(ctx context.Context, report LeaderReport) error {
 const lastReportSQL = `SELECT coalesce((SELECT leader FROM {schema}.outbox_source WHERE source = $1), '{}')`
 
 // LastReport returns the stored report, or the zero value.
-func (s Store) LastReport(ctx context.Context) (LeaderReport, error) {
-	return pg.QueryValue[LeaderReport](ctx, s.db.Conn, "read the leader's report", s.db.SQL(lastReportSQL), s.db.Source)
+func (s Store) LastReport(ctx context.Context) (Report, error) {
+	return pg.QueryValue[Report](ctx, s.db.Conn, "read the leader's report", s.db.SQL(lastReportSQL), s.db.Source)
 }
 
 const retractFailureSQL = `

@@ -1,4 +1,4 @@
-package compare
+package gap
 
 import (
 	"context"
@@ -63,7 +63,7 @@ func CountUndelivered(ctx context.Context, conn *pg.Conn, stream continuity.Stre
 		return 0, err
 	}
 
-	queued, err := base.Health.QueueLen(ctx, history)
+	queued, err := base.Damage.QueueLen(ctx, history)
 
 	return selected.candidates.count(Found, Reported) + queued.Events(), err
 }

@@ -1,18 +1,17 @@
-package health
+package leaderreport
 
 import (
 	"context"
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/continuity"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
-// Store reads and reports the health of one outbox. It is safe for concurrent use if its connection is.
+// Store stores and reads the reports of one outbox. It is safe for concurrent use if its connection is.
 type Store struct {
 	db statedb.DB
 }
@@ -26,7 +25,7 @@ func New(conn statedb.Conn, outbox definition.Outbox) Store {
 // how much work waits for the leader or for an operator. The status is built from it.
 type Summary struct {
 	// Leader is zero if no leader has reported yet, and Failover is nil if there has been none.
-	Leader   LeaderReport
+	Leader   Report
 	Failover *Failover
 
 	// IsInterrupted means that the slot may have missed rows, and the table has yet to be searched for them.
@@ -81,25 +80,4 @@ func (s Store) Summary(ctx context.Context) (Summary, error) {
 	summary.IsInterrupted = interruption != ledger.Uninterrupted
 
 	return summary, nil
-}
-
-// queueLenSQL adds the stored receipts after number $2 and up to $3 to the refills.
-const queueLenSQL = `
-	SELECT requested,
-	       refills + (SELECT coalesce(sum(events), 0)
-	                  FROM {schema}.outbox_receipt
-	                  WHERE source = $1 AND state = 'stored' AND number > $2 AND number <= $3)
-	FROM (` + republish.LenSQL + `) queue`
-
-// QueueLen counts the queued events. It includes those that history shows the stream to have lost, although no leader
-// has queued them yet.
-func (s Store) QueueLen(ctx context.Context, history continuity.History) (republish.Len, error) {
-	var queued republish.Len
-
-	err := s.db.QueryRow(ctx, queueLenSQL, s.db.Source, history.LastIntact.Number, history.Newest.Number).Scan(&queued.Requested, &queued.Refills)
-	if err != nil {
-		return republish.Len{}, fmt.Errorf("count queued events: %w", err)
-	}
-
-	return queued, nil
 }

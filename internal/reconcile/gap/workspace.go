@@ -1,4 +1,4 @@
-package compare
+package gap
 
 import (
 	"context"
@@ -6,25 +6,27 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/identity"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
-	"github.com/outbox-cdc/outbox-cdc/internal/repairlock"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/identity"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/repairlock"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/continuity"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/health"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/damage"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/leaderreport"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Session is a connection that is prepared for comparisons. It leaves temporary tables and settings behind, so the
+// Workspace is a connection that is prepared for comparisons. It leaves temporary tables and settings behind, so the
 // connection must not be shared. Its fields never change: what a step finds out is in the value that the step returns.
-type Session struct {
+type Workspace struct {
 	Outbox   definition.Outbox
 	Table    outboxtable.Table
 	Conn     *pg.Conn
 	Ledger   ledger.Ledger
-	Health   health.Store
+	Damage   damage.Store
+	Reports  leaderreport.Store
 	Slot     SlotReader
 	Progress *progress.Reporter
 }
@@ -34,7 +36,7 @@ const comparisonSettingsSQL = `
 	SET idle_in_transaction_session_timeout = '10s'`
 
 // Open prepares conn for comparisons. It writes nothing.
-func Open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Session, error) {
+func Open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Workspace, error) {
 	table, err := outboxtable.Describe(ctx, conn, outbox)
 	if err != nil {
 		return nil, err
@@ -46,12 +48,13 @@ func Open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter
 
 	receipts := ledger.New(conn, outbox)
 
-	return &Session{
+	return &Workspace{
 		Outbox:   outbox,
 		Table:    table,
 		Conn:     conn,
 		Ledger:   receipts,
-		Health:   health.New(conn, outbox),
+		Damage:   damage.New(conn, outbox),
+		Reports:  leaderreport.New(conn, outbox),
 		Slot:     SlotReader{outbox: outbox, conn: conn, log: receipts.Log, progress: reporter},
 		Progress: reporter,
 	}, nil
@@ -59,7 +62,7 @@ func Open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter
 
 // OpenExclusive is [Open] for a caller that is going to act on its result. It takes the lock of package repairlock,
 // which is held until conn is closed.
-func OpenExclusive(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Session, error) {
+func OpenExclusive(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Workspace, error) {
 	s, err := Open(ctx, conn, outbox, reporter)
 	if err != nil {
 		return nil, err
@@ -83,7 +86,7 @@ func OpenExclusive(ctx context.Context, conn *pg.Conn, outbox definition.Outbox,
 
 // Exclusively runs work after [OpenExclusive] on an additional connection, and so leaves conn as it is.
 func Exclusively(
-	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger, work func(*Session) error,
+	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger, work func(*Workspace) error,
 ) error {
 	reporter := progress.Start(log)
 	defer reporter.Stop()
@@ -103,25 +106,25 @@ func Exclusively(
 }
 
 // FindRows is the [ledger.RowFinder] of the table.
-func (s *Session) FindRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+func (s *Workspace) FindRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
 	return s.Table.Existing(ctx, s.Conn, eventIDs)
 }
 
 // ReadDamage returns the missing, lost and orphaned events, and whether the stream still has what it
 // has acknowledged. If stream is nil, it returns only the damage that the ledger has recorded.
-func (s *Session) ReadDamage(ctx context.Context, stream continuity.Stream) (damage health.Damage, c continuity.History, err error) {
+func (s *Workspace) ReadDamage(ctx context.Context, stream continuity.Stream) (items damage.List, c continuity.History, err error) {
 	if c, err = continuity.Check(ctx, s.Ledger.Log, stream); err != nil {
 		return nil, c, err
 	}
 
-	damage, err = s.Health.Damage(ctx, c)
+	items, err = s.Damage.All(ctx, c)
 
-	return damage, c, err
+	return items, c, err
 }
 
 // WaitForCurrentWriters reports whether the transactions that are writing to the table now have ended within
 // the timeout. The rows of every commit so far are visible then.
-func (s *Session) WaitForCurrentWriters(ctx context.Context, timeout time.Duration) (bool, error) {
+func (s *Workspace) WaitForCurrentWriters(ctx context.Context, timeout time.Duration) (bool, error) {
 	writers, err := s.Table.Writers(ctx, s.Conn)
 	if err != nil {
 		return false, err
@@ -131,7 +134,7 @@ func (s *Session) WaitForCurrentWriters(ctx context.Context, timeout time.Durati
 }
 
 // WaitForWriters reports whether some transactions have ended within the timeout.
-func (s *Session) WaitForWriters(ctx context.Context, writers outboxtable.Writers, timeout time.Duration) (bool, error) {
+func (s *Workspace) WaitForWriters(ctx context.Context, writers outboxtable.Writers, timeout time.Duration) (bool, error) {
 	if len(writers) == 0 {
 		return true, nil
 	}
@@ -147,7 +150,7 @@ func (s *Session) WaitForWriters(ctx context.Context, writers outboxtable.Writer
 // before any row is read. Head is the end of the ledger at that time, so later steps can tell which
 // deliveries a running leader has recorded since.
 type Baseline struct {
-	*Session
+	*Workspace
 
 	State       ledger.SourceState
 	Head        ledger.Head
@@ -159,8 +162,8 @@ type Baseline struct {
 //
 // It fails with [fault.CodeTableReplaced] while the receipts name the rows of a former table, so no later step has to
 // consider that.
-func (s *Session) Begin(ctx context.Context) (base Baseline, err error) {
-	base.Session = s
+func (s *Workspace) Begin(ctx context.Context) (base Baseline, err error) {
+	base.Workspace = s
 
 	if base.State, err = s.Ledger.Source.State(ctx); err != nil {
 		return Baseline{}, err
