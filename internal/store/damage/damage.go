@@ -16,18 +16,17 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/continuity"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Store reads the damage of one outbox. It is safe for concurrent use if its connection is.
 type Store struct {
-	db statedb.DB
+	ledger ledger.Ledger
 }
 
 // New returns the Store of an outbox.
 func New(conn statedb.Conn, outbox definition.Outbox) Store {
-	return Store{db: statedb.New(conn, outbox)}
+	return Store{ledger: ledger.New(conn, outbox)}
 }
 
 // List lists the problems with events that need an operator. There are three kinds:
@@ -216,93 +215,43 @@ func (s Store) Recorded(ctx context.Context, maxIDs int) (List, error) {
 	return append(gap, incidents...), err
 }
 
-// reportedGapSQL returns the size of the gap, its first $2 events, and the ID of its last row, which is new
-// whenever the gap changes. It returns no row if there is no gap.
-const reportedGapSQL = `
-	SELECT sum(events),
-	       ARRAY(SELECT unnest(event_ids) FROM {schema}.outbox_gap WHERE source = $1 ORDER BY id LIMIT $2::bigint),
-	       max(id)
-	FROM {schema}.outbox_gap
-	WHERE source = $1
-	HAVING count(*) > 0`
-
 // reportedGap returns the gap as one item with up to maxIDs event IDs, or nil if there is no gap.
 func (s Store) reportedGap(ctx context.Context, maxIDs int) (List, error) {
-	type gap struct {
-		Events   int64
-		EventIDs []string
-		LastID   int64
-	}
-
-	gaps, err := statedb.Collect[gap](ctx, s.db, "read receipts", reportedGapSQL, s.db.Source, maxIDs)
-	if err != nil || len(gaps) == 0 || gaps[0].Events == 0 {
+	gap, err := s.ledger.Reports.Gap(ctx, maxIDs)
+	if err != nil || gap.Events == 0 {
 		return nil, err
 	}
 
-	found := gaps[0]
-
 	return List{{
-		ID:       damageID(CauseGap, found.LastID, found.Events, found.EventIDs[0]),
+		ID:       damageID(CauseGap, gap.LastID, gap.Events, gap.EventIDs[0]),
 		Kind:     Missing,
 		Cause:    CauseGap,
 		Reason:   GapReason,
-		Events:   found.Events,
-		EventIDs: found.EventIDs,
+		Events:   gap.Events,
+		EventIDs: gap.EventIDs,
 	}}, nil
 }
 
-// incidentsSQL returns one row for each kind of open incident. Receipts without events come from
-// [ledger.IncidentLog.RecordUnnamedLoss], and together add 1 to the count.
-// The ARRAY lists the first $2 events, and unpacks only the receipts that contain them.
-const incidentsSQL = `
-	WITH open AS (
-		SELECT id, state, events, event_ids, stored_at,
-		       sum(events) OVER (PARTITION BY state ORDER BY id) - events AS preceding_events
-		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL
-	)
-	SELECT state,
-	       sum(events)::bigint + bool_or(events = 0)::int,
-	       ARRAY(SELECT event_id
-	             FROM open listed, unnest(event_ids) WITH ORDINALITY event (event_id, n)
-	             WHERE listed.state = open.state AND preceding_events < $2::bigint
-	             ORDER BY id, n
-	             LIMIT $2::bigint),
-	       bool_or(events = 0),
-	       min(stored_at), max(stored_at), max(id)
-	FROM open
-	GROUP BY state
-	ORDER BY state`
-
 // OpenIncidents returns the open incidents: at most one item for each kind, with up to maxIDs event IDs.
 func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (List, error) {
-	type incident struct {
-		Kind         ledger.State
-		Events       int64
-		EventIDs     []string
-		Unnamed      bool
-		Since, Until time.Time
-		LastID       int64
-	}
-
 	reasons := map[ledger.State]string{
 		ledger.Lost:     "both the message and the row are gone",
 		ledger.Orphaned: "published, but lost by PostgreSQL in a failover or restore",
 	}
 
-	incidents, err := statedb.Collect[incident](ctx, s.db, "read receipts", incidentsSQL, s.db.Source, maxIDs)
+	incidents, err := s.ledger.Reports.OpenIncidents(ctx, maxIDs)
 
 	items := make(List, len(incidents))
 	for i, found := range incidents {
 		items[i] = Item{
-			ID:            damageID(found.Kind, found.LastID, found.Until.UnixMicro(), found.Events),
+			ID:            damageID(found.Kind, found.LastReceiptID, found.Until.UnixMicro(), found.Events),
 			Kind:          found.Kind,
 			Reason:        reasons[found.Kind],
 			Events:        found.Events,
 			EventIDs:      found.EventIDs,
 			Unnamed:       found.Unnamed,
 			Since:         &found.Since,
-			LastReceiptID: found.LastID,
+			LastReceiptID: found.LastReceiptID,
 		}
 	}
 
@@ -316,23 +265,8 @@ func LogUnnamedLoss(log *slog.Logger, hint string) {
 		"reason", "the slot was interrupted, and rows are deleted by something other than prune", "hint", hint)
 }
 
-// queueLenSQL adds the stored receipts after number $2 and up to $3 to the refills.
-const queueLenSQL = `
-	SELECT requested,
-	       refills + (SELECT coalesce(sum(events), 0)
-	                  FROM {schema}.outbox_receipt
-	                  WHERE source = $1 AND state = 'stored' AND number > $2 AND number <= $3)
-	FROM (` + republish.LenSQL + `) queue`
-
 // QueueLen counts the queued events. It includes those that history shows the stream to have lost, although no leader
 // has queued them yet.
-func (s Store) QueueLen(ctx context.Context, history continuity.History) (republish.Len, error) {
-	var queued republish.Len
-
-	err := s.db.QueryRow(ctx, queueLenSQL, s.db.Source, history.LastIntact.Number, history.Newest.Number).Scan(&queued.Requested, &queued.Refills)
-	if err != nil {
-		return republish.Len{}, fmt.Errorf("count queued events: %w", err)
-	}
-
-	return queued, nil
+func (s Store) QueueLen(ctx context.Context, history continuity.History) (ledger.QueueLen, error) {
+	return s.ledger.Queue.LenAfterRewind(ctx, history.LastIntact.Number, history.Newest.Number)
 }

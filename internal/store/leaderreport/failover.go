@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
@@ -85,7 +86,7 @@ func (s Store) RecordFailover(ctx context.Context, f Failover) (Failover, error)
 			return nil
 		}
 
-		if err := (Store{db: tx}).addLedgerState(ctx, &f); err != nil {
+		if err := f.addLedgerState(ctx, ledger.New(tx.Conn, s.outbox).Reports); err != nil {
 			return err
 		}
 
@@ -95,35 +96,23 @@ func (s Store) RecordFailover(ctx context.Context, f Failover) (Failover, error)
 	return f, err
 }
 
-// failoverIncidentsSQL counts the events of the incidents that were opened after timeline $2. A loss without
-// IDs counts as one.
-const failoverIncidentsSQL = `
-	SELECT coalesce(sum(events) FILTER (WHERE state = 'orphaned'), 0),
-	       coalesce(sum(greatest(events, 1)) FILTER (WHERE state = 'lost'), 0)
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + statedb.SystemIDSQL + `
-	  AND opened_on_timeline > $2::bigint`
-
 // addLedgerState sets the fields of f that come from the ledger: IsComplete, Missing, Orphaned and
 // Lost.
-func (s Store) addLedgerState(ctx context.Context, f *Failover) error {
+func (f *Failover) addLedgerState(ctx context.Context, reports ledger.Reports) error {
 	// The leader records lost and orphaned events before it marks its work as done. Reading in the
 	// opposite order ensures that a complete failover includes all of them.
-	summary, err := s.Summary(ctx)
+	overview, err := reports.Overview(ctx)
 	if err != nil {
 		return err
 	}
 
-	hasNoWorkLeft := !summary.IsInterrupted && summary.Queued.Events() == 0
+	hasNoWorkLeft := !overview.IsInterrupted && overview.Queued.Events() == 0
 
 	f.IsComplete = f.HasCaughtUp && hasNoWorkLeft
-	f.Missing = summary.GapEvents
+	f.Missing = overview.GapEvents
+	f.Orphaned, f.Lost, err = reports.IncidentsSince(ctx, f.From.Timeline)
 
-	if err := s.db.QueryRow(ctx, failoverIncidentsSQL, s.db.Source, f.From.Timeline).Scan(&f.Orphaned, &f.Lost); err != nil {
-		return fmt.Errorf("read the incidents of the failover: %w", err)
-	}
-
-	return nil
+	return err
 }
 
 // combine merges a later observation of the same promotion into f. It returns f unchanged if f is

@@ -1,4 +1,4 @@
-package republish
+package ledger
 
 import (
 	"context"
@@ -7,10 +7,10 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
@@ -18,8 +18,8 @@ import (
 // events that no dead letter blocks any longer. A release takes three steps:
 //
 //  1. RequestRelease writes a request without events, because more events may be held until the leader acts.
-//  2. [Queue.Schedule] replaces that request by scheduled ones with [ReasonRetry], which list the events.
-//  3. [WithDeadLettersResolved] closes their dead letters together with their receipts.
+//  2. [Queue.Schedule] replaces that request by scheduled ones with [republish.ReasonRetry], which list the events.
+//  3. [withDeadLettersResolved] closes their dead letters together with their receipts.
 func (q Queue) RequestRelease(ctx context.Context) error {
 	return requestRelease(ctx, q.db)
 }
@@ -46,7 +46,7 @@ const ensureReleaseSQL = `
 // EnsureRelease makes sure that a release is requested if any dead letter or held event is open, and reports
 // whether one is. A new leader calls it, because a failover may have lost the request.
 func (q Queue) EnsureRelease(ctx context.Context) (hasOpen bool, err error) {
-	if err := q.db.QueryRow(ctx, ensureReleaseSQL, q.db.Source).Scan(&hasOpen); err != nil {
+	if err := q.db.QueryRow(ctx, ensureReleaseSQL, q.source).Scan(&hasOpen); err != nil {
 		return false, fmt.Errorf("request a release: %w", err)
 	}
 
@@ -87,10 +87,10 @@ func (q Queue) scheduleRelease(
 	return last, nil
 }
 
-func readReleasable(ctx context.Context, tx statedb.DB) ([]checkpoint.Event, error) {
+func readReleasable(ctx context.Context, tx statedb.DB) ([]Event, error) {
 	rows, _ := tx.Conn.Query(ctx, tx.SQL(deadletter.ReleasableSQL), statedb.BinaryMode, tx.Source) // CollectRows returns the error.
 
-	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (event checkpoint.Event, err error) {
+	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (event Event, err error) {
 		err = row.Scan(&event.DeadLetter, &event.ID)
 
 		return event, err
@@ -102,7 +102,7 @@ const insertRetrySQL = `
 	VALUES ($1, ` + statedb.SystemIDSQL + `, 'retry', $2, $3, $4)`
 
 // insertRetries writes scheduled requests for events that have consecutive positions.
-func insertRetries(ctx context.Context, tx statedb.DB, events []checkpoint.Event) error {
+func insertRetries(ctx context.Context, tx statedb.DB, events []Event) error {
 	for chunk := range slices.Chunk(events, statedb.ChunkSize) {
 		columns := statedb.EncodeEvents(chunk)
 		last := statedb.EncodePosition(chunk[len(chunk)-1].Position)
@@ -115,10 +115,10 @@ func insertRetries(ctx context.Context, tx statedb.DB, events []checkpoint.Event
 	return nil
 }
 
-// WithDeadLettersResolved runs write, which records the delivery or the loss of events. If any of the events
+// withDeadLettersResolved runs write, which records the delivery or the loss of events. If any of the events
 // come from a release, it resolves their dead letters in the same transaction.
-func WithDeadLettersResolved(
-	ctx context.Context, db statedb.DB, events []checkpoint.Event, resolution deadletter.Resolution, write func(statedb.DB) error,
+func withDeadLettersResolved(
+	ctx context.Context, db statedb.DB, events []Event, resolution deadletter.Resolution, write func(statedb.DB) error,
 ) error {
 	var (
 		numbers []int64
@@ -129,7 +129,7 @@ func WithDeadLettersResolved(
 		switch {
 		case event.DeadLetter != 0:
 			numbers = append(numbers, event.DeadLetter)
-		case Reason(event.Republished) == ReasonRetry:
+		case republish.Reason(event.Republished) == republish.ReasonRetry:
 			// A message that has been read back from the stream does not have the number.
 			ids = append(ids, eventid.Normalize(event.ID))
 		}

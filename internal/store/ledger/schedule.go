@@ -1,13 +1,13 @@
-package republish
+package ledger
 
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 
-	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
@@ -36,14 +36,14 @@ func (q Queue) Schedule(ctx context.Context, session statedb.Session, first deco
 	// A request that has to follow every commit before LSN 104 is due at 103 already.
 	nextCommitLSN := first.CommitLSN + 1
 
-	due, err := statedb.Collect[dueRequest](ctx, q.db, "read requests", dueRequestsSQL, q.db.Source, nextCommitLSN.String())
+	due, err := statedb.Collect[dueRequest](ctx, q.db, "read requests", dueRequestsSQL, q.source, nextCommitLSN.String())
 	if err != nil || len(due) == 0 {
 		return decode.Position{}, err
 	}
 
 	// A release waits until the other requests have been published. Those may add held events, or may stem
 	// from an earlier release whose dead letters are not resolved yet.
-	others := slices.DeleteFunc(slices.Clone(due), func(r dueRequest) bool { return r.Reason == ReasonRelease })
+	others := slices.DeleteFunc(slices.Clone(due), func(r dueRequest) bool { return r.Reason == republish.ReasonRelease })
 	if len(others) == 0 {
 		return q.scheduleRelease(ctx, session, due, first)
 	}
@@ -60,7 +60,7 @@ const dueRequestsSQL = `
 // dueRequest is a row of dueRequestsSQL. It has no events, because a backfill can have millions.
 type dueRequest struct {
 	ID      int64
-	Reason  Reason
+	Reason  republish.Reason
 	AfterID int64
 }
 
@@ -76,7 +76,7 @@ func (q Queue) scheduleRequests(
 	next := first
 
 	for _, request := range requests {
-		var events []checkpoint.Event
+		var events []Event
 
 		err := q.db.InLeaderTx(ctx, session, func(tx statedb.DB) (err error) {
 			events, err = q.scheduleRequest(ctx, tx, request, published, next)
@@ -96,21 +96,53 @@ func (q Queue) scheduleRequests(
 	return last, nil
 }
 
+// readPublished reads the receipts that could satisfy one of the requests.
+func (q Queue) readPublished(ctx context.Context, requests []dueRequest, timeline uint32) (*republish.Published, error) {
+	afterID := int64(math.MaxInt64)
+	hasOnlyRepetitions := true
+
+	for _, request := range requests {
+		afterID = min(afterID, request.AfterID)
+		hasOnlyRepetitions = hasOnlyRepetitions && request.Reason.IsRepetition()
+	}
+
+	published := republish.NewPublished(timeline)
+
+	// No event from the slot satisfies a repetition, and those events are the bulk of the receipts.
+	cursor := q.cursor(afterID, isStored)
+	if hasOnlyRepetitions {
+		cursor = q.cursor(afterID, isStored, hasRepublished)
+	}
+
+	for {
+		page, err := cursor.Next(ctx)
+		if err != nil || len(page) == 0 {
+			return published, err
+		}
+
+		for _, r := range page {
+			events, err := r.Decode()
+			if err != nil {
+				return nil, err
+			}
+
+			published.Add(events)
+		}
+	}
+}
+
 const (
 	readRequestSQL     = `SELECT event_ids, reasons, dead_letters FROM {schema}.outbox_request WHERE source = $1 AND id = $2`
-	replaceEventsSQL   = `UPDATE {schema}.outbox_request SET event_ids = $3, reasons = $4, dead_letters = $5 WHERE source = $1 AND id = $2`
+	narrowRequestSQL   = `UPDATE {schema}.outbox_request SET event_ids = $3, reasons = $4, dead_letters = $5 WHERE source = $1 AND id = $2`
 	setLastPositionSQL = `UPDATE {schema}.outbox_request SET last_position = $3 WHERE source = $1 AND id = $2`
 	deleteRequestSQL   = `DELETE FROM {schema}.outbox_request WHERE source = $1 AND id = $2`
 )
 
-// amongSQL returns those of the events $1 that a query lists. An empty ID stands for NULL, and identifies no event.
-const amongSQL = `SELECT event_id FROM (%s) event WHERE event_id = ANY ($1::text[]) AND event_id <> ''`
-
 // scheduleRequest returns the events of a request that still have to be published, with their new positions.
 // If there are none, it deletes the request.
 func (q Queue) scheduleRequest(
-	ctx context.Context, tx statedb.DB, request dueRequest, published *publishedEvents, first decode.Position,
-) ([]checkpoint.Event, error) {
+	ctx context.Context, tx statedb.DB, request dueRequest, published *republish.Published, first decode.Position,
+) ([]Event, error) {
 	var stored statedb.EventColumns
 
 	row := tx.QueryRow(ctx, readRequestSQL, statedb.BinaryMode, tx.Source, request.ID)
@@ -123,12 +155,15 @@ func (q Queue) scheduleRequest(
 		return nil, err
 	}
 
-	isDiscarded, err := pg.QuerySet(ctx, tx.Conn, "read discarded events", fmt.Sprintf(amongSQL, q.discards.EventIDs()), statedb.BinaryMode, stored.IDs)
+	isDiscarded, err := newStore(tx).among(ctx, stored.IDs, q.named(isDiscard))
 	if err != nil {
 		return nil, err
 	}
 
-	events = slices.DeleteFunc(events, func(e checkpoint.Event) bool { return isDiscarded[e.ID] || published.satisfies(e) })
+	// An empty ID stands for NULL, and identifies no event.
+	delete(isDiscarded, "")
+
+	events = slices.DeleteFunc(events, func(e Event) bool { return isDiscarded[e.ID] || published.Satisfies(e) })
 	if len(events) == 0 {
 		return nil, tx.Exec(ctx, "delete request", deleteRequestSQL, tx.Source, request.ID)
 	}
@@ -137,7 +172,7 @@ func (q Queue) scheduleRequest(
 	if len(events) < len(stored.IDs) {
 		kept := statedb.EncodeEvents(events)
 
-		err := tx.Exec(ctx, "narrow request", replaceEventsSQL, tx.Source, request.ID, kept.IDs, kept.Reasons, kept.DeadLetters)
+		err := tx.Exec(ctx, "narrow request", narrowRequestSQL, tx.Source, request.ID, kept.IDs, kept.Reasons, kept.DeadLetters)
 		if err != nil {
 			return nil, err
 		}
@@ -175,7 +210,7 @@ const unscheduleSQL = `
 // WAL. The leader then schedules the events again as soon as possible, in the order in which they were
 // queued. No leader may be publishing queued events meanwhile.
 func (q Queue) Unschedule(ctx context.Context) error {
-	return q.db.Exec(ctx, "queue events again", unscheduleSQL, q.db.Source)
+	return q.db.Exec(ctx, "queue events again", unscheduleSQL, q.source)
 }
 
 const hasOtherClusterSQL = `SELECT EXISTS (` + entriesSQL + ` AND system_id <> ` + statedb.SystemIDSQL + `)`
@@ -184,7 +219,7 @@ const hasOtherClusterSQL = `SELECT EXISTS (` + entriesSQL + ` AND system_id <> `
 // entries of this cluster lose their positions too, or they would overtake the older events.
 func (q Queue) UnscheduleAfterUpgrade(ctx context.Context) error {
 	var hasOtherCluster bool
-	if err := q.db.QueryRow(ctx, hasOtherClusterSQL, q.db.Source).Scan(&hasOtherCluster); err != nil {
+	if err := q.db.QueryRow(ctx, hasOtherClusterSQL, q.source).Scan(&hasOtherCluster); err != nil {
 		return fmt.Errorf("read queued events: %w", err)
 	}
 
@@ -193,4 +228,26 @@ func (q Queue) UnscheduleAfterUpgrade(ctx context.Context) error {
 	}
 
 	return q.Unschedule(ctx)
+}
+
+// postponeRepetitionsSQL excludes the reasons for which [republish.Reason.IsRepetition] is false.
+const postponeRepetitionsSQL = `
+	UPDATE {schema}.outbox_request
+	SET not_before = pg_current_wal_lsn()
+	WHERE source = $1 AND last_position IS NULL AND reason NOT IN ('recover', 'backfill')
+	  AND not_before < pg_current_wal_lsn()`
+
+// PostponeRepetitions makes the waiting replays, retries and releases due at the current end of the
+// WAL. A new leader must call it before it schedules anything, because its predecessor may still be sending.
+// A replay that is due at LSN 200 could otherwise be dropped:
+//
+//	leader A  sends the event at LSN 300, and freezes before the message is out
+//	leader B  takes over at LSN 150, and schedules the replay at 199
+//	leader A  resumes, and its message is stored
+//	leader B  finds that message, and concludes that everything up to 300 is published
+//
+// A recovery or backfill is not postponed, because its rows should precede newer ones. If such rows are
+// dropped in this way, they have no receipt at all, and the audit finds them again.
+func (q Queue) PostponeRepetitions(ctx context.Context) error {
+	return q.db.Exec(ctx, "postpone requests", postponeRepetitionsSQL, q.source)
 }

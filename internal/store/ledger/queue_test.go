@@ -1,9 +1,7 @@
-package republish_test
+package ledger_test
 
 import (
-	"cmp"
 	"errors"
-	"os"
 	"slices"
 	"testing"
 
@@ -16,52 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
-	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
-
-// leader is a fixture whose ledger a test writes as a leader would.
-type leader struct {
-	*outboxtest.Fixture
-
-	t *testing.T
-}
-
-func newLeader(t *testing.T) leader {
-	t.Helper()
-
-	return leader{Fixture: outboxtest.New(t, outboxtest.Options{}), t: t}
-}
-
-func (l leader) must(err error) {
-	l.t.Helper()
-
-	if err != nil {
-		l.t.Fatal(err)
-	}
-}
-
-func (l leader) head() ledger.Head {
-	l.t.Helper()
-
-	head, err := l.Ledger.Log.Head(l.Context())
-	l.must(err)
-
-	return head
-}
-
-// store appends a receipt. Its number and, by default, its cluster follow from the newest one.
-func (l leader) store(r ledger.Receipt) {
-	l.t.Helper()
-
-	newest, err := l.Ledger.Log.Latest(l.Context(), l.head().Number)
-	l.must(err)
-
-	r.Number = newest.Number + 1
-	r.Mark.SystemID = cmp.Or(r.Mark.SystemID, newest.Mark.SystemID)
-	l.must(l.Ledger.Log.Append(l.Context(), r))
-}
 
 func (l leader) holdSlot() statedb.Session {
 	l.t.Helper()
@@ -75,14 +28,6 @@ func (l leader) enqueue(reason republish.Reason, notBefore pglogrepl.LSN, ids ..
 	request := republish.Request{Reason: reason, NotBefore: notBefore, AfterID: l.head().ID}
 	_, err := l.Ledger.Queue.Enqueue(l.Context(), request, eventid.Listed(ids))
 	l.must(err)
-}
-
-func at(lsn pglogrepl.LSN, ordinal uint64) decode.Position {
-	return decode.Position{Timeline: 1, CommitLSN: lsn, Ordinal: ordinal}
-}
-
-func copyOf(id string, reason republish.Reason) ledger.Event {
-	return ledger.Event{ID: id, Republished: string(reason)}
 }
 
 // expectScheduled schedules the due requests from an LSN on, and checks the events that are then queued there.
@@ -269,5 +214,5 @@ func TestRequestsAndReceiptsShareTheirIDs(t *testing.T) {
 		t.Errorf("the newest ID is %d, want %d", got, firstID+3)
 	}
 
-	l.ExpectIDs(l.Ledger.Queue.RequestedAfter(firstID+2), "b")
+	l.ExpectIDs(l.Ledger.Events.AccountedFor(firstID+2), "b")
 }
