@@ -11,31 +11,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// presence says whether the stream bears out what a receipt records about an event.
-type presence struct {
-	record    ledger.EventRecord
-	isPresent bool
-}
-
-// checkPresence returns the records of some events by the receipts of a page, and whether each event is
-// present: the stream still has the message that the receipt refers to, or is not expected to have it.
+// confirm returns for each record whether the stream agrees with it.
 //
 // A receipt alone does not show that. An operator may have deleted the message since, or a disk may have
-// corrupted it, which leaves the row as the only copy of the event. The messages are therefore read back.
-func (c *Checker) checkPresence(ctx context.Context, page ledger.Page, isWanted map[string]bool) ([]presence, error) {
-	var (
-		records    []ledger.EventRecord
-		receiptIDs []int64
-	)
-
-	for m := range page.Records() {
-		// An empty ID stands for NULL, and identifies no row.
-		if m.ID != "" && isWanted[m.ID] {
-			records = append(records, m)
-			receiptIDs = append(receiptIDs, m.ReceiptID)
-		}
-	}
-
+// corrupted it. The messages are therefore read back.
+func (c *Checker) confirm(ctx context.Context, records []ledger.EventRecord) ([]bool, error) {
 	sequences, err := c.readMessages(ctx, records)
 	if err != nil {
 		return nil, err
@@ -46,6 +26,11 @@ func (c *Checker) checkPresence(ctx context.Context, page ledger.Page, isWanted 
 		return nil, err
 	}
 
+	receiptIDs := make([]int64, len(records))
+	for i, record := range records {
+		receiptIDs[i] = record.ReceiptID
+	}
+
 	// This comes last. If the stream has just lost its newest messages and a leader has noticed, the stream
 	// looks intact again. Only the receipts show the loss, by no longer being in the state Stored.
 	isStillStored, err := c.ledger.Search.StillStored(ctx, slices.Compact(receiptIDs))
@@ -53,19 +38,12 @@ func (c *Checker) checkPresence(ctx context.Context, page ledger.Page, isWanted 
 		return nil, err
 	}
 
-	results := make([]presence, len(records))
-
-	for i, m := range records {
-		// A message outside the receipt's range may belong to another row with the same ID.
-		hasMessage := slices.ContainsFunc(sequences[m.ID], func(sequence uint64) bool {
-			return m.FirstSequence <= sequence && sequence <= m.LastSequence
-		})
-		isValid := history.Confirms(m) && isStillStored[m.ReceiptID]
-
-		results[i] = presence{record: m, isPresent: isValid && (hasMessage || history.MayBeAbsent(m))}
+	isConfirmed := make([]bool, len(records))
+	for i, record := range records {
+		isConfirmed[i] = isStillStored[record.ReceiptID] && confirms(history, record, sequences[record.ID])
 	}
 
-	return results, nil
+	return isConfirmed, nil
 }
 
 // readMessages returns the sequences of this outbox's messages within the ranges of the receipts, by event ID.
