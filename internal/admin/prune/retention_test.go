@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -613,26 +614,65 @@ func TestLastOfTheShardsDropsTheirPartition(t *testing.T) {
 func TestRollbackDuringARunKeepsItsRows(t *testing.T) {
 	t.Parallel()
 
-	l := newLedgerTest(t, plainTableSQL)
-	l.insert(1, 1, inRest)
-	l.insert(pageSize+1, pageSize+1, inRest)
-	l.store("shop", old, 1, pageSize)
-	l.store("shop", old, pageSize+1, pageSize+1)
-	l.store("shop", young, -1, -1)
+	for name, change := range map[string]string{
+		"queued":      "UPDATE outbox_cdc.outbox_receipt SET state = 'queued' WHERE number = 3",
+		"republished": "DELETE FROM outbox_cdc.outbox_receipt WHERE number = 3",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 
-	// With this many queued events, the run does not read them again for its second page.
-	l.record("shop", "queued", young, -100, -2)
+			l := newLedgerTest(t, plainTableSQL)
+			l.insert(1, 1, inRest)
+			l.insert(pageSize+1, pageSize+1, inRest)
+			l.store("shop", old, 1, pageSize)
+			l.store("shop", old, pageSize+1, pageSize+1)
+			l.store("shop", young, -1, -1)
 
-	_, err := l.run(l.Context(), outboxtest.Hooks{Before: func(string) {
-		if l.stream.messages > pageSize {
-			l.Exec("UPDATE outbox_cdc.outbox_receipt SET state = 'queued' WHERE number = 3")
-		}
-	}}, false)
-	if err != nil {
-		t.Fatal(err)
+			// With this many queued events, the run does not copy all of them again for its second page.
+			l.record("shop", "queued", young, -100, -2)
+
+			_, err := l.run(l.Context(), outboxtest.Hooks{Before: func(string) {
+				if l.stream.messages > pageSize {
+					l.Exec(change)
+				}
+			}}, false)
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			l.ExpectRows(remainingSQL, fmt.Sprint(pageSize+1))
+		})
 	}
+}
 
-	l.ExpectRows(remainingSQL, fmt.Sprint(pageSize+1))
+func TestLateReplaySavesItsRowDuringABackfill(t *testing.T) {
+	t.Parallel()
+
+	forEachLayout(t, func(l *ledgerTest) {
+		l.insert(1, 1, inRest)
+		l.insert(pageSize+1, pageSize+2, inRest)
+		l.store("shop", old, 1, pageSize)
+		l.store("shop", old, pageSize+1, pageSize+2)
+
+		// With this many queued events, the run does not copy all of them again for its second page.
+		l.record("shop", "queued", young, -100, -1)
+
+		// The replay takes its ID before another request, but commits only while the second page is checked.
+		commitReplay := sync.OnceFunc(l.Begin(fmt.Sprintf(
+			"INSERT INTO outbox_cdc.outbox_request (source, reason, event_ids) VALUES ('shop', 'replay', '{%d}')", pageSize+1)))
+		l.record("shop", "queued", young, -101, -101)
+
+		_, err := l.run(l.Context(), outboxtest.Hooks{Before: func(string) {
+			if l.stream.messages > pageSize {
+				commitReplay()
+			}
+		}}, false)
+		if err != nil {
+			l.t.Fatal(err)
+		}
+
+		l.ExpectRows(remainingSQL, fmt.Sprint(pageSize+1))
+	})
 }
 
 func TestLateReplaySavesItsPartition(t *testing.T) {

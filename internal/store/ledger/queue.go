@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
@@ -93,6 +94,13 @@ func (q Queue) LenAfterRewind(ctx context.Context, lastIntact, lastNumber int64)
 	}
 
 	return queued, nil
+}
+
+const entryIDsSQL = `SELECT array_agg(id ORDER BY id) FROM (` + entriesSQL + `) entry`
+
+// EntryIDs returns the IDs of all entries in ascending order, for [EventSets.QueuedExcept].
+func (q Queue) EntryIDs(ctx context.Context) ([]int64, error) {
+	return pg.QueryValue[[]int64](ctx, q.db.Conn, "read queued events", q.db.SQL(entryIDsSQL), statedb.BinaryMode, q.source)
 }
 
 const needsRowsSQL = `SELECT EXISTS (` + entriesSQL + ` AND (is_refill OR reason IN ('backfill', 'recover')))`

@@ -22,6 +22,10 @@ type neededEvents struct {
 
 	// size is the number of events in the copy. lookups counts the events that were looked up since it was made.
 	size, lookups int64
+
+	// entryIDs are the entries of the queue whose events are in the copy. The highest ID would not be enough,
+	// because a request can commit after one with a higher ID.
+	entryIDs []int64
 }
 
 const (
@@ -49,22 +53,32 @@ func (n *neededEvents) among(ctx context.Context, eventIDs []string) (map[string
 	return pg.QuerySet(ctx, n.conn, "look up needed events", lookUpNeededSQL, statedb.BinaryMode, eventIDs)
 }
 
+// refresh brings the copy up to date.
+//
+// A backfill can need millions of rows, and copying their IDs for each page would take quadratic time. So the copy is
+// made anew only after as many lookups as it has events. Until then, only the new entries of the queue are added.
 func (n *neededEvents) refresh(ctx context.Context) error {
-	// A backfill can need millions of rows. Copying their IDs for each page would take quadratic time, so
-	// the copy is renewed only after as many lookups as it has events.
-	if n.lookups < n.size {
-		return nil
+	entryIDs, err := n.ledger.Queue.EntryIDs(ctx)
+	if err != nil {
+		return err
 	}
 
-	if n.size > 0 {
-		if _, err := n.conn.Exec(ctx, clearNeededSQL); err != nil {
-			return err
+	missing := n.ledger.Events.QueuedExcept(n.entryIDs)
+
+	if n.lookups >= n.size {
+		if n.size > 0 {
+			if _, err := n.conn.Exec(ctx, clearNeededSQL); err != nil {
+				return err
+			}
 		}
+
+		n.size, n.lookups = 0, 0
+		missing = Needed(n.ledger.Events)
 	}
 
-	result, err := n.conn.Exec(ctx, copyNeededSQL+string(Needed(n.ledger.Events)))
-	n.size = result.RowsAffected()
-	n.lookups = 0
+	result, err := n.conn.Exec(ctx, copyNeededSQL+string(missing))
+	n.size += result.RowsAffected()
+	n.entryIDs = entryIDs
 
 	return err
 }
