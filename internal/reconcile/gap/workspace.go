@@ -208,5 +208,5 @@ func (b Baseline) RecordUnnamedLoss(ctx context.Context) (bool, error) {
 		return false, err
 	}
 
-	return b.Ledger.Incidents.RecordUnnamedLoss(ctx)
+	return true, b.Ledger.Incidents.RecordUnnamedLoss(ctx)
 }

@@ -139,11 +139,11 @@ func (r Reports) OpenIncidents(ctx context.Context, maxIDs int) ([]Incident, err
 	return collect[Incident](ctx, r.store, incidentsSQL, r.source, maxIDs)
 }
 
-// incidentsSinceSQL counts the events of the incidents that were opened after timeline $2. A loss without
-// IDs counts as one.
+// incidentsSinceSQL counts the events of the incidents that were opened after timeline $2. Losses without
+// IDs together count as one.
 const incidentsSinceSQL = `
 	SELECT coalesce(sum(events) FILTER (WHERE state = 'orphaned'), 0),
-	       coalesce(sum(greatest(events, 1)) FILTER (WHERE state = 'lost'), 0)
+	       coalesce(sum(events) FILTER (WHERE state = 'lost'), 0) + coalesce(bool_or(events = 0)::int, 0)
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + statedb.SystemIDSQL + `
 	  AND opened_on_timeline > $2::bigint`
