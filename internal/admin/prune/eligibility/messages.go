@@ -74,8 +74,17 @@ func (c *Checker) readMessages(ctx context.Context, records []ledger.EventRecord
 		return nil
 	}
 
+	// A scan may read a follower, whose message does not count if the leader is missing it: the follower deletes
+	// the message when it next catches up from a snapshot.
+	mustAskLeader := status.Replicas > 1 && status.DeletedMessages() > 0
+
 	for _, r := range sequenceRanges(records) {
-		if err := c.stream.Scan(ctx, r.first, r.last, visit); err != nil {
+		if mustAskLeader {
+			err = stream.ScanLeader(ctx, c.stream, r.first, r.last, visit)
+		} else {
+			err = c.stream.Scan(ctx, r.first, r.last, visit)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
