@@ -76,8 +76,8 @@ func (l *ledgerTest) insert(first, last int, at string) {
 	l.Exec(fmt.Sprintf("INSERT INTO outbox (event_id, occurred_at) SELECT generate_series(%d, %d), %s", first, last, at))
 }
 
-// store writes a stored receipt, and the messages of its events except for the holes.
-func (l *ledgerTest) store(source, age string, first, last int, holes ...int) {
+// store writes a stored receipt, and the messages of its events except for the missing ones.
+func (l *ledgerTest) store(source, age string, first, last int, missing ...int) {
 	const storeSQL = `
 		INSERT INTO outbox_cdc.outbox_receipt (source, state, number, event_ids, first_seq, last_seq, stored_at, stored_by)
 		SELECT '%[1]s', 'stored', coalesce(max(number), 0) + 1, ARRAY(SELECT generate_series(%[3]d, %[4]d)::text),
@@ -88,7 +88,7 @@ func (l *ledgerTest) store(source, age string, first, last int, holes ...int) {
 
 	for id := first; id <= last; id++ {
 		message := stream.MessageInfo{Sequence: uint64(len(l.stream.Stream) + 1), Source: "7/" + source, EventID: fmt.Sprint(id)}
-		if slices.Contains(holes, id) {
+		if slices.Contains(missing, id) {
 			message.Source = "7/stranger"
 		}
 
@@ -198,7 +198,7 @@ func TestTableWithoutATimeFollowsItsReceipts(t *testing.T) {
 	l.record("shop", "skipped", young, 5, 5)
 	l.expect(2, 1)
 
-	// An accepted hole only has to wait.
+	// A row that an operator has given up only has to wait.
 	l.record("shop", "skipped", young, 2, 2)
 	l.expect(0, 0)
 	l.ExpectRows(remainingSQL, "2", "4", "5", "6")
@@ -319,7 +319,7 @@ func TestEveryReceiptOfADeletedRowIsMarked(t *testing.T) {
 			l.insert(1, 2, c.at)
 			l.insert(3, 4, "now()")
 
-			// Row 1 was recovered once more, and row 2 is an accepted hole. Rows 3 and 4 are not due.
+			// Row 1 was recovered once more, and row 2 was given up. Rows 3 and 4 are not due.
 			l.store("shop", old, 3, 4)
 			l.store("shop", old, 1, 1)
 			l.store("shop", young, 2, 2, 2)
@@ -340,7 +340,7 @@ func TestKeptRowHoldsUpOnlyItsPartition(t *testing.T) {
 		prepare func(*ledgerTest)
 		kept    int64
 	}{
-		"hole":          {func(l *ledgerTest) { l.store("shop", old, 1, 1, 1) }, 3},
+		"no message":    {func(l *ledgerTest) { l.store("shop", old, 1, 1, 1) }, 3},
 		"dead letter":   {func(l *ledgerTest) { l.addDeadLetter(1) }, 3},
 		"no receipt":    {func(*ledgerTest) {}, 0},
 		"young receipt": {func(l *ledgerTest) { l.store("shop", young, 1, 1) }, 0},
@@ -390,7 +390,7 @@ func TestPinnedPartitionIsNotCheckedAgain(t *testing.T) {
 	}
 }
 
-func TestRepairedHoleReleasesItsPartition(t *testing.T) {
+func TestReplayedMessageReleasesItsPartition(t *testing.T) {
 	t.Parallel()
 
 	l := newLedgerTest(t, partitionedSQL)
