@@ -56,7 +56,7 @@ const (
 // GapReason explains [CauseGap].
 const GapReason = "the slot has skipped these rows, and will not deliver them"
 
-// Limits on the event IDs that a [Item] lists.
+// Limits on the event IDs that an [Item] lists.
 const (
 	// FewIDs suits a document that is refreshed every few seconds.
 	FewIDs = 100
@@ -102,9 +102,11 @@ func damageID(values ...any) string {
 	return hex.EncodeToString(sum[:4])
 }
 
+const unnamedLossReason = "the slot was interrupted, and rows are deleted by something other than prune"
+
 // Describe returns one clause that says what has happened, and names up to maxIDs events.
 func (i Item) Describe(maxIDs int) string {
-	const unnamed = "events may be lost: the slot was interrupted, and rows are deleted by something other than prune"
+	const unnamed = "events may be lost: " + unnamedLossReason
 
 	count := i.Events
 	if i.Unnamed {
@@ -261,8 +263,7 @@ func (s Store) OpenIncidents(ctx context.Context, maxIDs int) (List, error) {
 // LogUnnamedLoss logs that events may be lost whose IDs are unknown, because neither a slot nor a row
 // is left to name them.
 func LogUnnamedLoss(log *slog.Logger, hint string) {
-	log.Error("events may be lost", "code", fault.CodeIncident,
-		"reason", "the slot was interrupted, and rows are deleted by something other than prune", "hint", hint)
+	log.Error("events may be lost", "code", fault.CodeIncident, "reason", unnamedLossReason, "hint", hint)
 }
 
 // QueueLen counts the queued events. It includes those that history shows the stream to have lost, although no leader

@@ -155,7 +155,7 @@ func (q Queue) scheduleRequest(
 		return nil, err
 	}
 
-	isDiscarded, err := newStore(tx).among(ctx, stored.IDs, q.named(isDiscard))
+	isDiscarded, err := EventSets{newStore(tx)}.Among(ctx, stored.IDs, q.named(isDiscard))
 	if err != nil {
 		return nil, err
 	}
