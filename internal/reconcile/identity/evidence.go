@@ -81,7 +81,7 @@ func ReadEvidence(ctx context.Context, conn *pg.Conn, reader continuity.Stream, 
 		return nil, err
 	}
 
-	lastQueued, err := receipts.Queue.LastLocalPosition(ctx)
+	lastQueued, err := receipts.Queue.LastPosition(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -3,8 +3,6 @@ package ledger
 import (
 	"context"
 	"time"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // ByAge divides the receipts at a point in time, for a caller that deletes old rows.
@@ -25,7 +23,7 @@ const cutoffSQL = `SELECT now() - make_interval(secs => $1)`
 
 // ByAge divides the receipts into those that have outlived a retention period, and those that have not.
 func (s Search) ByAge(ctx context.Context, retention time.Duration) (ByAge, error) {
-	cutoff, err := pg.QueryValue[time.Time](ctx, s.db.Conn, "read the server's clock", cutoffSQL, retention.Seconds())
+	cutoff, err := queryValue[time.Time](ctx, s.store, cutoffSQL, retention.Seconds())
 	if err != nil {
 		return ByAge{}, err
 	}

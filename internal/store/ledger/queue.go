@@ -6,7 +6,6 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
@@ -100,19 +99,15 @@ const entryIDsSQL = `SELECT array_agg(id ORDER BY id) FROM (` + entriesSQL + `) 
 
 // EntryIDs returns the IDs of all entries in ascending order, for [EventSets.QueuedExcept].
 func (q Queue) EntryIDs(ctx context.Context) ([]int64, error) {
-	return pg.QueryValue[[]int64](ctx, q.db.Conn, "read queued events", q.db.SQL(entryIDsSQL), statedb.BinaryMode, q.source)
+	return queryValue[[]int64](ctx, q.store, entryIDsSQL, statedb.BinaryMode, q.source)
 }
 
 const needsRowsSQL = `SELECT EXISTS (` + entriesSQL + ` AND (is_refill OR reason IN ('backfill', 'recover')))`
 
 // NeedsRows reports whether the queue has an event whose only copy is its outbox row. A replayed event has had a
 // message, and a retried one has a copy in its dead letter.
-func (q Queue) NeedsRows(ctx context.Context) (needsRows bool, err error) {
-	if err := q.db.QueryRow(ctx, needsRowsSQL, q.source).Scan(&needsRows); err != nil {
-		return false, fmt.Errorf("read queued events: %w", err)
-	}
-
-	return needsRows, nil
+func (q Queue) NeedsRows(ctx context.Context) (bool, error) {
+	return queryValue[bool](ctx, q.store, needsRowsSQL, q.source)
 }
 
 const hasPositionSQL = `
@@ -122,46 +117,23 @@ const hasPositionSQL = `
 
 // HasPosition reports whether the queue has a position for any of some events, so that the leader may be
 // publishing that event at this moment. The events are named by their IDs, or by rows of their dead letters.
-func (q Queue) HasPosition(ctx context.Context, eventIDs []string, deadLetters []int64) (hasPosition bool, err error) {
-	if err := q.db.QueryRow(ctx, hasPositionSQL, statedb.BinaryMode, q.source, eventIDs, deadLetters).Scan(&hasPosition); err != nil {
-		return false, fmt.Errorf("read queued events: %w", err)
-	}
-
-	return hasPosition, nil
+func (q Queue) HasPosition(ctx context.Context, eventIDs []string, deadLetters []int64) (bool, error) {
+	return queryValue[bool](ctx, q.store, hasPositionSQL, statedb.BinaryMode, q.source, eventIDs, deadLetters)
 }
 
 const lastPositionSQL = `
-	SELECT (SELECT last_position
-	        FROM (` + entriesSQL + `) entry
-	        WHERE last_position IS NOT NULL
-	        ORDER BY last_position DESC
-	        LIMIT 1)`
-
-// LastPosition returns the highest position of a queued event, or the zero position. Positions of different
-// clusters are not comparable, so call [Queue.UnscheduleAfterUpgrade] first.
-func (q Queue) LastPosition(ctx context.Context) (decode.Position, error) {
-	return q.readPosition(ctx, lastPositionSQL)
-}
-
-const lastLocalPositionSQL = `
 	SELECT (SELECT last_position
 	        FROM (` + entriesSQL + `) entry
 	        WHERE last_position IS NOT NULL AND system_id = ` + statedb.SystemIDSQL + `
 	        ORDER BY last_position DESC
 	        LIMIT 1)`
 
-// LastLocalPosition is like [Queue.LastPosition], but ignores the events that another cluster has queued.
-func (q Queue) LastLocalPosition(ctx context.Context) (decode.Position, error) {
-	return q.readPosition(ctx, lastLocalPositionSQL)
-}
+// LastPosition returns the highest position of a queued event, or the zero position. It ignores the events that another
+// cluster has queued, whose positions are not comparable; see [Queue.UnscheduleAfterUpgrade].
+func (q Queue) LastPosition(ctx context.Context) (decode.Position, error) {
+	position, err := queryValue[[]byte](ctx, q.store, lastPositionSQL, q.source)
 
-func (q Queue) readPosition(ctx context.Context, query string) (decode.Position, error) {
-	var position []byte
-	if err := q.db.QueryRow(ctx, query, q.source).Scan(&position); err != nil {
-		return decode.Position{}, fmt.Errorf("read queued events: %w", err)
-	}
-
-	return statedb.DecodePosition(position), nil
+	return statedb.DecodePosition(position), err
 }
 
 // entriesAfterSQL returns up to 500 entries that end after position $2, and of those only the ones that

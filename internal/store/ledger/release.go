@@ -8,11 +8,17 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
+
+// requestReleaseSQL adds a request that follows every commit so far.
+const requestReleaseSQL = `
+	INSERT INTO {schema}.outbox_request (source, system_id, reason, not_before)
+	SELECT $1::text, ` + statedb.SystemIDSQL + `, 'release', ` + statedb.InsertLSNSQL + ` + 1`
 
 // RequestRelease asks the leader to publish the dead letters that an operator wants retried, and the held
 // events that no dead letter blocks any longer. A release takes three steps:
@@ -21,16 +27,7 @@ import (
 //  2. [Queue.Schedule] replaces that request by scheduled ones with [republish.ReasonRetry], which list the events.
 //  3. [withDeadLettersResolved] closes their dead letters together with their receipts.
 func (q Queue) RequestRelease(ctx context.Context) error {
-	return requestRelease(ctx, q.db)
-}
-
-// requestReleaseSQL adds a request that follows every commit so far.
-const requestReleaseSQL = `
-	INSERT INTO {schema}.outbox_request (source, system_id, reason, not_before)
-	SELECT $1::text, ` + statedb.SystemIDSQL + `, 'release', ` + statedb.InsertLSNSQL + ` + 1`
-
-func requestRelease(ctx context.Context, db statedb.DB) error {
-	return db.Exec(ctx, "request a release", requestReleaseSQL, db.Source)
+	return q.db.Exec(ctx, "request a release", requestReleaseSQL, q.source)
 }
 
 // ensureReleaseSQL adds a request if dead letters or held events exist, and no release is waiting.
@@ -46,11 +43,7 @@ const ensureReleaseSQL = `
 // EnsureRelease makes sure that a release is requested if any dead letter or held event is open, and reports
 // whether one is. A new leader calls it, because a failover may have lost the request.
 func (q Queue) EnsureRelease(ctx context.Context) (hasOpen bool, err error) {
-	if err := q.db.QueryRow(ctx, ensureReleaseSQL, q.source).Scan(&hasOpen); err != nil {
-		return false, fmt.Errorf("request a release: %w", err)
-	}
-
-	return hasOpen, nil
+	return pg.QueryValue[bool](ctx, q.db.Conn, "request a release", q.db.SQL(ensureReleaseSQL), q.source)
 }
 
 // scheduleRelease replaces the requests for a release by the events that may now be published. It returns
@@ -78,7 +71,7 @@ func (q Queue) scheduleRelease(
 		}
 
 		// A release is limited in size, so more events may be left.
-		return requestRelease(ctx, tx)
+		return Queue{newStore(tx)}.RequestRelease(ctx)
 	})
 	if err != nil {
 		return decode.Position{}, fmt.Errorf("release held events: %w", err)

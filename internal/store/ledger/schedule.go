@@ -218,13 +218,9 @@ const hasOtherClusterSQL = `SELECT EXISTS (` + entriesSQL + ` AND system_id <> `
 // UnscheduleAfterUpgrade calls [Queue.Unschedule] if any entry stems from another PostgreSQL cluster. The
 // entries of this cluster lose their positions too, or they would overtake the older events.
 func (q Queue) UnscheduleAfterUpgrade(ctx context.Context) error {
-	var hasOtherCluster bool
-	if err := q.db.QueryRow(ctx, hasOtherClusterSQL, q.source).Scan(&hasOtherCluster); err != nil {
-		return fmt.Errorf("read queued events: %w", err)
-	}
-
-	if !hasOtherCluster {
-		return nil
+	hasOtherCluster, err := queryValue[bool](ctx, q.store, hasOtherClusterSQL, q.source)
+	if err != nil || !hasOtherCluster {
+		return err
 	}
 
 	return q.Unschedule(ctx)
