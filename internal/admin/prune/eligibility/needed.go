@@ -53,7 +53,7 @@ func (n *neededEvents) among(ctx context.Context, eventIDs []string) (map[string
 	return pg.QuerySet(ctx, n.conn, "look up needed events", lookUpNeededSQL, statedb.BinaryMode, eventIDs)
 }
 
-// refresh brings the copy up to date.
+// refresh updates the copy.
 //
 // A backfill can need millions of rows, and copying their IDs for each page would take quadratic time. So the copy is
 // made anew only after as many lookups as it has events. Until then, only the new entries of the queue are added.
