@@ -15,7 +15,7 @@ import (
 //
 // A receipt alone does not show that. An operator may have deleted the message since, or a disk may have
 // corrupted it. The messages are therefore read back.
-func (c *Checker) confirm(ctx context.Context, records []ledger.EventRecord) ([]bool, error) {
+func (c *Checker) confirm(ctx context.Context, records []ledger.PageRecord) ([]bool, error) {
 	sequences, err := c.readMessages(ctx, records)
 	if err != nil {
 		return nil, err
@@ -40,7 +40,7 @@ func (c *Checker) confirm(ctx context.Context, records []ledger.EventRecord) ([]
 
 	isConfirmed := make([]bool, len(records))
 	for i, record := range records {
-		isConfirmed[i] = isStillStored[record.ReceiptID] && confirms(history, record, sequences[record.ID])
+		isConfirmed[i] = isStillStored[record.ReceiptID] && confirms(history, record.Placement, sequences[record.EventID])
 	}
 
 	return isConfirmed, nil
@@ -48,7 +48,7 @@ func (c *Checker) confirm(ctx context.Context, records []ledger.EventRecord) ([]
 
 // readMessages returns the sequences of this outbox's messages within the ranges of the receipts, by event ID.
 // It reads nothing from a stream such as a work queue, where an absent message proves nothing.
-func (c *Checker) readMessages(ctx context.Context, records []ledger.EventRecord) (map[string][]uint64, error) {
+func (c *Checker) readMessages(ctx context.Context, records []ledger.PageRecord) (map[string][]uint64, error) {
 	status, err := c.stream.Status(ctx)
 	if err != nil || !status.RemovesOnlyOldest() {
 		return nil, err
@@ -97,7 +97,7 @@ type sequenceRange struct {
 }
 
 // sequenceRanges returns the ranges of the stored receipts, joining those that are close together.
-func sequenceRanges(records []ledger.EventRecord) []sequenceRange {
+func sequenceRanges(records []ledger.PageRecord) []sequenceRange {
 	// Reading this many unneeded messages is cheaper than starting another scan.
 	const maxUnreadSequences = 1000
 

@@ -57,6 +57,8 @@ func (n *neededEvents) among(ctx context.Context, eventIDs []string) (map[string
 //
 // A backfill can need millions of rows, and copying their IDs for each page would take quadratic time. So the copy is
 // made anew only after as many lookups as it has events. Until then, only the new entries of the queue are added.
+// The other additions can wait: a row of the gap has no receipt that could release it, and a dead letter contains a
+// copy of its event.
 func (n *neededEvents) refresh(ctx context.Context) error {
 	entryIDs, err := n.ledger.Queue.EntryIDs(ctx)
 	if err != nil {

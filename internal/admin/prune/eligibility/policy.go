@@ -39,6 +39,8 @@ type evidence struct {
 
 // receipt is what one receipt says about a row.
 type receipt struct {
+	id int64
+
 	// isOld means that the receipt has outlived the retention period.
 	isOld bool
 
@@ -80,7 +82,7 @@ func decide(row evidence) Action {
 //
 // A message that is missing from the middle of the stream leaves the row as the only copy of the event. Its receipt
 // is confirmed only once all older messages are gone too.
-func confirms(history continuity.History, record ledger.EventRecord, sequences []uint64) bool {
+func confirms(history continuity.History, record ledger.Placement, sequences []uint64) bool {
 	// A message outside the receipt's range may belong to another row with the same ID.
 	hasMessage := slices.ContainsFunc(sequences, func(sequence uint64) bool {
 		return record.FirstSequence <= sequence && sequence <= record.LastSequence

@@ -57,7 +57,7 @@ func TestReceiptsDecideTheActionForARow(t *testing.T) {
 
 func TestStreamConfirmsOnlyPresentOrExpiredMessages(t *testing.T) {
 	// Receipt 7 has the sequences 10 to 19, and the event is its sixth.
-	record := ledger.EventRecord{State: ledger.Stored, Number: 7, FirstSequence: 10, LastSequence: 19, Sequence: 15}
+	record := ledger.Placement{State: ledger.Stored, Number: 7, FirstSequence: 10, LastSequence: 19, Sequence: 15}
 
 	for name, c := range map[string]struct {
 		retention     string
