@@ -54,3 +54,28 @@ func TestRestartBeforeATableSwitchIsNoIncident(t *testing.T) {
 	o.expect(noRow, "true")
 	o.expectUnnamedLoss(false)
 }
+
+func TestFormerTablesGapHoldsBackNoRow(t *testing.T) {
+	t.Parallel()
+
+	o := newSerialOutbox(t)
+	o.miss(2)
+	o.audit()
+	o.expect("id > 3", noRow)
+
+	o.replaceTable(5)
+	o.switchTable()
+
+	o.expect(noRow, "true")
+	o.expectUnnamedLoss(true)
+}
+
+func TestNewTableWithoutDeliveredRowsIsAnIncident(t *testing.T) {
+	t.Parallel()
+
+	o := newSerialOutbox(t)
+	o.replaceTable(0)
+	o.switchTable()
+
+	o.expectUnnamedLoss(true)
+}

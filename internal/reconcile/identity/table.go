@@ -13,7 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/repairlock"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/damage"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -25,7 +27,7 @@ import (
 // Say that a migration drops the table and creates another, and that event IDs come from a sequence.
 // The ledger has a receipt that says that event 7 was delivered. Row 7 of the new table is either a
 // copy of that event or a new event, and nothing tells which. SwitchTable therefore removes the event IDs from
-// the receipts, so that the next leader publishes every row.
+// the receipts and the gap, so that the next leader publishes every row.
 //
 // The slot must have no events of the former table left, or their receipts would cover rows of the new one.
 func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger) error {
@@ -40,9 +42,17 @@ func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, l
 
 	receipts := ledger.New(conn, outbox)
 
+	if err := recordPossibleLoss(ctx, conn, outbox, log); err != nil {
+		return err
+	}
+
 	// The transaction covers every use of the connection.
 	err = pgx.BeginFunc(ctx, conn, func(pgx.Tx) error {
 		if err := receipts.Cleanup.ForgetEvents(ctx); err != nil {
+			return err
+		}
+
+		if err := receipts.Decisions.SetGap(ctx, eventid.None); err != nil {
 			return err
 		}
 
@@ -60,6 +70,30 @@ func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, l
 	if err == nil && log != nil {
 		log.Warn("table replaced", "table", outbox.Table.String(),
 			"effect", "all of its rows are published, even those that are copies of delivered ones")
+	}
+
+	return err
+}
+
+// recordPossibleLoss opens an incident if undelivered rows may have gone with the former table. That is so if it
+// had a gap, or if the new table does not have the rows that were delivered last. After the switch, the
+// ledger shows neither.
+func recordPossibleLoss(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger) error {
+	receipts := ledger.New(conn, outbox)
+
+	state, err := receipts.Source.State(ctx)
+	if err != nil {
+		return err
+	}
+
+	areDeleted, err := receipts.Cleanup.OthersDeleteRows(ctx, outboxtable.Finder(conn, outbox))
+	if mayBeLost := areDeleted || state.GapEvents > 0; err != nil || !mayBeLost {
+		return err
+	}
+
+	isNew, err := receipts.Incidents.RecordUnnamedLoss(ctx)
+	if isNew && log != nil {
+		damage.LogUnnamedLoss(log, outbox.Command("status"))
 	}
 
 	return err
