@@ -47,7 +47,7 @@ const Missing ledger.State = "missing"
 type Cause string
 
 const (
-	// CauseGap means that the slot has missed the rows.
+	// CauseGap means that the rows have no receipt, and that the slot will not deliver them.
 	CauseGap Cause = "gap"
 
 	// CauseFormerStream means that the messages were in a stream that another one has replaced.
@@ -55,7 +55,7 @@ const (
 )
 
 // GapReason explains [CauseGap].
-const GapReason = "the slot has skipped these rows, and will not deliver them"
+const GapReason = "these rows have no record of delivery"
 
 // Limits on the event IDs that a [Item] lists.
 const (

@@ -138,7 +138,7 @@ var (
 	noLossClaims = regexp.MustCompile(`(?i)(nothing|no event) (is |was )?lost`)
 
 	// repairMessages matches the log lines that an undamaged installation never prints.
-	repairMessages = regexp.MustCompile(`"msg":"(the slot has skipped events|the stream has lost its newest messages|` +
+	repairMessages = regexp.MustCompile(`"msg":"(events are missing|the stream has lost its newest messages|` +
 		`events lost|queued the undelivered rows|slot replaced)"`)
 )
 

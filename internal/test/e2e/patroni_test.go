@@ -360,7 +360,7 @@ func TestPatroniRecreatingTheSlotLeavesAGap(t *testing.T) {
 	c.insert("after", 2)
 
 	f := c.startStreaming("--recover=false")
-	f.waitLog("the slot has skipped events")
+	f.waitLog("events are missing")
 	c.expectGap(f)
 	f.stop()
 
