@@ -51,11 +51,9 @@ const markOlderSQL = `
 	WHERE kind = 'found'
 	  AND NOT EXISTS (SELECT FROM {outbox} o WHERE {scope} AND {event_id} COLLATE "default" = c.event_id)`
 
-// MarkOlder keeps the missed rows before the cursor from being published automatically if the
-// interruption is only suspected, as after any crash. Say that an old partition has been attached again
-// after its receipts were deleted. The next crash must not republish all its rows.
+// MarkOlder gives the kind Older to the found rows that are not recent.
 func (g Rows) MarkOlder(ctx context.Context) error {
-	if g.Base.State.Interruption == ledger.Certain || g.candidates.count(Found) == 0 {
+	if g.candidates.count(Found) == 0 {
 		return nil
 	}
 
@@ -98,65 +96,6 @@ func (g Rows) MarkUnchosen(ctx context.Context, chosen outboxtable.Condition) er
 	_, err = g.candidates.modify(ctx, markUnchosenSQL)
 
 	return err
-}
-
-// Decision says what becomes of the undelivered rows that a comparison has found: each [Kind] of row
-// is published, given up, or reported to an operator. It is plain data, so a dry run can count its
-// effects without committing it.
-//
-// Rows of the kind deleted are always recorded as lost. Nothing is recorded for other kinds that the
-// decision does not mention, so the next comparison finds those rows again.
-type Decision struct {
-	// Publish lists the kinds that are queued for the leader. Request says why, and at which LSN.
-	Publish []Kind
-	Request republish.Request
-
-	// Skip and Accept are never published. The ledger records who has accepted an event.
-	Skip   []Kind
-	Accept []Kind
-
-	// Report lists the kinds that are left to an operator. They replace the gap that the ledger has stored.
-	Report []Kind
-
-	// OnlyRecentRows limits the comparison for a new slot to the rows that no audit has checked yet, so
-	// that delivery resumes sooner. The next audit compares the whole table.
-	OnlyRecentRows bool
-}
-
-// PublishAll returns the decision of the recover command, which also publishes rows that were reported
-// earlier.
-func PublishAll() Decision {
-	return Decision{Publish: []Kind{Found, Reported}, Request: republish.Request{Reason: republish.ReasonRecover}}
-}
-
-// ReportAll returns the decision that publishes nothing, and leaves all rows to an operator.
-func ReportAll() Decision {
-	return Decision{Report: []Kind{Found, Older, Reported}}
-}
-
-// DecideAfterInterruption returns the decision that is taken without an operator after something has
-// happened that can make the slot miss rows, such as a failover.
-//
-// Republishing is not harmless, because a row may have been delivered in a way that the ledger does
-// not show. So only newly found rows are published. Rows that an earlier audit has reported were
-// missing before the interruption, and keep waiting for an operator.
-func DecideAfterInterruption(base Baseline) Decision {
-	// No backfill has been chosen, so a poller may have published the rows long ago.
-	if base.State.Stage == ledger.StageNew {
-		return ReportAll()
-	}
-
-	// With another event ID column, every delivered row seems to have no receipt.
-	if !base.HasSameRowIdentity() {
-		return ReportAll()
-	}
-
-	return Decision{
-		Publish:        []Kind{Found},
-		Request:        republish.Request{Reason: republish.ReasonRecover},
-		Report:         []Kind{Older, Reported},
-		OnlyRecentRows: true,
-	}
 }
 
 // Counts counts the events of a decision.
