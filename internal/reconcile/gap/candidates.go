@@ -34,8 +34,7 @@ const (
 	// Reported rows belong to the gap that an earlier comparison has left to an operator.
 	Reported Kind = "reported"
 
-	// Older rows were found in a part of the table that an earlier audit has checked, so a recent crash
-	// cannot be why they have no receipt.
+	// Older rows were found in a part of the table that an earlier audit has checked.
 	Older Kind = "older"
 
 	// deleted rows were reported, and no longer exist.

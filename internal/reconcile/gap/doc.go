@@ -1,21 +1,22 @@
 // Package gap answers one question: which rows of the outbox table are undelivered, and will stay so unless someone
 // acts? Those rows are a gap.
 //
-// A comparison works by elimination: rows become candidates, and each kind of evidence rules some of them out. Each step
-// is a type, which the step before it returns, so they cannot be taken in another order:
+// A comparison works by elimination: rows become candidates, and each kind of evidence rules some of them out.
 //
-//	Workspace  a connection that is prepared for comparisons
-//	Baseline   the state of the ledger, before any row is read
-//	Selection  the rows that have no receipt                         4 5 6 7 8
-//	Examined   the same, once it is known what the slot holds        4 5 6 7 8, of which 7 and 8 are in the slot
-//	Rows       the rows that no evidence has ruled out               4 5 6
+//	the rows that have no receipt      4 5 6 7 8
+//	the events that the slot holds           7 8
+//	the gap                            4 5 6
 //
-// The caller then commits a [Decision], which has the rows of the gap published, given up, or reported to an operator.
-// Nothing here publishes, reads a payload or blocks a producer.
+// A caller takes these steps:
 //
-// The candidates are in a temporary table that only this package touches. Each step narrows that table, and is
-// therefore used up once the next one has been taken. Placeholders in the statements, such as {outbox}, are described at
-// [outboxtable.Table.SQL].
+//  1. Read the [Baseline] with [Begin], or with [OpenExclusive] and [Workspace.Begin] for a repair.
+//  2. Get the [Rows] of the gap from [Baseline.Find], or from the variant for a backfill, a new slot, a
+//     new leader or an audit.
+//  3. Have [Decide] say which of them are published and which are reported, or build an operator's [Decision].
+//  4. Write that to the ledger with [Rows.Commit].
+//
+// Nothing here publishes, reads a payload or blocks a producer. The candidates are in a temporary table that only this
+// package touches. Placeholders in the statements, such as {outbox}, are described at [outboxtable.Table.SQL].
 //
 // # Terms
 //

@@ -13,20 +13,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// PeekHeldSlot examines a slot that the caller holds, so that only a copy can be read. It also finds out where the
-// missed rows belong among the events of the slot, so that a decision publishes them in order.
-func (s Selection) PeekHeldSlot(ctx context.Context) (Examined, error) {
-	examinedRows, err := s.PeekSlot(ctx, slot.PeekCopy)
+// peekHeldSlot reads a copy of a slot that the caller holds.
+func (c *comparison) peekHeldSlot(ctx context.Context) error {
+	err := c.peekSlot(ctx, slot.PeekCopy)
 	if fault.NeedsNewSlot(err) {
-		examinedRows, err = peekBrokenSlot(ctx, s)
-	}
-	if err != nil {
-		return Examined{}, err
+		return c.peekBrokenSlot(ctx)
 	}
 
-	examinedRows.ranges, err = findMissedRanges(ctx, examinedRows)
-
-	return examinedRows, err
+	return err
 }
 
 // ruleOutNewerSQL removes the candidates that are newer than every event in the slot.
@@ -41,8 +35,8 @@ const ruleOutNewerSQL = `
 // peekBrokenSlot examines a slot that the server can decode only up to some point, as after its publication was
 // dropped. The leader publishes the events up to that point before the slot is replaced, so the rows that the slot
 // has missed earlier have to be queued now. Newer rows are left to the replacement.
-func peekBrokenSlot(ctx context.Context, selected Selection) (Examined, error) {
-	examinedRows, err := selected.PeekSlot(ctx, func(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit slot.Visitor) error {
+func (c *comparison) peekBrokenSlot(ctx context.Context) error {
+	err := c.peekSlot(ctx, func(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit slot.Visitor) error {
 		if err := slot.PeekDeliverableCopy(ctx, conn, outbox, visit); !fault.NeedsNewSlot(err) {
 			return err
 		}
@@ -50,12 +44,12 @@ func peekBrokenSlot(ctx context.Context, selected Selection) (Examined, error) {
 		return nil
 	})
 	if err != nil {
-		return Examined{}, err
+		return err
 	}
 
-	_, err = examinedRows.candidates.modify(ctx, ruleOutNewerSQL)
+	_, err = c.candidates.modify(ctx, ruleOutNewerSQL)
 
-	return examinedRows, err
+	return err
 }
 
 // missedRange is a run of missed rows that belongs between two events of the slot. If the slot holds rows 1 to 3
@@ -72,12 +66,12 @@ type missedRange struct {
 const maxMissedRanges = 100
 
 // findMissedRanges returns the ranges of the missed rows, oldest first. It returns none if the slot is empty.
-func findMissedRanges(ctx context.Context, examinedRows Examined) (ranges []missedRange, err error) {
-	if examinedRows.pending.count == 0 {
+func (c *comparison) findMissedRanges(ctx context.Context) (ranges []missedRange, err error) {
+	if c.pending.count == 0 {
 		return nil, nil
 	}
 
-	if _, err := outboxtable.Join(ctx, examinedRows.Conn, examinedRows.Table.SQL(missedRangesSQL), []any{maxMissedRanges}, &ranges); err != nil {
+	if _, err := outboxtable.Join(ctx, c.conn, c.table.SQL(missedRangesSQL), []any{maxMissedRanges}, &ranges); err != nil {
 		return nil, fmt.Errorf("order the missed rows: %w", err)
 	}
 

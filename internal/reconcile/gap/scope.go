@@ -10,21 +10,19 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Scope is the part of the outbox table that a search for undelivered rows reads. A periodic audit of
-// a large table, for example, reads only "o.id > 5000", and compares those rows only with the newer
-// receipts, the ledger's records of deliveries.
+// Scope is the part of the outbox table that a comparison reads. A periodic audit of a large table, for
+// example, reads only "o.id > 5000", and compares those rows only with the newer receipts.
 //
-// The reported gap consists of the undelivered rows that an earlier search has left to an operator.
-// They are normally checked again, even if they do not match the condition.
+// The rows of the reported gap are normally checked again, even if they do not match the condition.
 type Scope struct {
 	// condition selects rows of the table o.
 	condition string
 	args      []any
 
 	// AfterID spares a search the older receipts: those of the rows are expected to have higher IDs. A row that
-	// has none of these is still looked up in all receipts, unless TrustsAfterID is set.
+	// has none of these is still looked up in all receipts, unless trustsAfterID is set.
 	AfterID       int64
-	TrustsAfterID bool
+	trustsAfterID bool
 
 	// IsPartial means that there may be rows outside the scope.
 	IsPartial bool
@@ -36,11 +34,6 @@ type Scope struct {
 // WholeTable returns the scope of all rows.
 func WholeTable() Scope {
 	return Scope{condition: "true"}
-}
-
-// WholeTableIgnoringGap treats the rows of the reported gap like any others.
-func WholeTableIgnoringGap() Scope {
-	return Scope{condition: "true", ignoresGap: true}
 }
 
 // OnlyGap has no rows other than those of the reported gap.
@@ -60,19 +53,20 @@ const (
 	hasRowsSQL = `SELECT EXISTS (SELECT FROM {outbox})`
 )
 
-// RecentRows returns the rows after the audit's cursor, the key up to which earlier audits have
+// recentRows returns the rows after the audit's cursor, the key up to which earlier audits have
 // checked the table. It returns the whole table if there is no cursor, or if the cursor no longer fits
 // the table.
-func (b Baseline) RecentRows(ctx context.Context) (Scope, error) {
-	key := b.Table.AuditKey()
+func (b Baseline) recentRows(ctx context.Context) (Scope, error) {
+	w := b.workspace
+	key := w.table.AuditKey()
 	cursor := b.State.AuditCursor
 
 	if cursor != nil && key != nil && cursor.Column == key.Identifier {
 		var reachesCursor bool
 
-		query := b.Table.SQL(reachesCursorSQL, "{key}", key.Identifier)
-		if err := b.Conn.QueryRow(ctx, query, cursor.Key).Scan(&reachesCursor); err != nil {
-			return Scope{}, fmt.Errorf("read the end of %s: %w", b.Outbox.Table, err)
+		query := w.table.SQL(reachesCursorSQL, "{key}", key.Identifier)
+		if err := w.conn.QueryRow(ctx, query, cursor.Key).Scan(&reachesCursor); err != nil {
+			return Scope{}, fmt.Errorf("read the end of %s: %w", w.outbox.Table, err)
 		}
 
 		if reachesCursor {
@@ -81,18 +75,18 @@ func (b Baseline) RecentRows(ctx context.Context) (Scope, error) {
 	}
 
 	var hasRows bool
-	if err := b.Conn.QueryRow(ctx, b.Table.SQL(hasRowsSQL)).Scan(&hasRows); err != nil {
-		return Scope{}, fmt.Errorf("read %s: %w", b.Outbox.Table, err)
+	if err := w.conn.QueryRow(ctx, w.table.SQL(hasRowsSQL)).Scan(&hasRows); err != nil {
+		return Scope{}, fmt.Errorf("read %s: %w", w.outbox.Table, err)
 	}
 
 	// If the table is empty, any row that appears gets its receipt after the head. That spares an
 	// application which deletes its rows at once a search of its many receipts.
-	s := WholeTable()
+	scope := WholeTable()
 	if !hasRows {
-		s.AfterID = b.Head.ID
+		scope.AfterID = b.Head.ID
 	}
 
-	return s, nil
+	return scope, nil
 }
 
 // configurePlanner disables sequential scans for a partial scope, and enables them otherwise. Without
@@ -107,16 +101,18 @@ const (
 	anyRowSQL    = `SELECT` + rowsSQL + ` LIMIT 1`
 )
 
-// Probe counts the rows of a scope, and reports whether they are all known to be accounted for: recorded in
+// probe counts the rows of a scope, and reports whether they are all known to be accounted for: recorded in
 // the ledger or among the dead letters. It is a read-only shortcut. The full comparison creates a
 // temporary table, and so writes WAL on an idle server.
-func (b Baseline) Probe(ctx context.Context, rows Scope) (count int64, isAccountedFor bool, err error) {
-	if err := rows.configurePlanner(ctx, b.Conn); err != nil {
+func (b Baseline) probe(ctx context.Context, scope Scope) (count int64, isAccountedFor bool, err error) {
+	w := b.workspace
+
+	if err := scope.configurePlanner(ctx, w.conn); err != nil {
 		return 0, false, err
 	}
 
-	if _, err := outboxtable.Join(ctx, b.Conn, b.Table.SQL(countRowsSQL, "{scope}", rows.condition), rows.args, &count); err != nil {
-		return 0, false, fmt.Errorf("count rows of %s: %w", b.Outbox.Table, err)
+	if _, err := outboxtable.Join(ctx, w.conn, w.table.SQL(countRowsSQL, "{scope}", scope.condition), scope.args, &count); err != nil {
+		return 0, false, fmt.Errorf("count rows of %s: %w", w.outbox.Table, err)
 	}
 
 	// The result is going to be written anyway.
@@ -124,9 +120,9 @@ func (b Baseline) Probe(ctx context.Context, rows Scope) (count int64, isAccount
 		return count, false, nil
 	}
 
-	statement := b.Table.SQL(anyRowSQL, "{scope}", rows.condition, "{excluded}", string(b.Ledger.Events.AccountedFor(rows.AfterID)))
+	statement := w.table.SQL(anyRowSQL, "{scope}", scope.condition, "{excluded}", string(w.ledger.Events.AccountedFor(scope.AfterID)))
 
-	unaccounted, err := outboxtable.Join(ctx, b.Conn, statement, rows.args)
+	unaccounted, err := outboxtable.Join(ctx, w.conn, statement, scope.args)
 	if err != nil {
 		return 0, false, fmt.Errorf("compare event IDs: %w", err)
 	}
@@ -143,18 +139,20 @@ const hasEarlyReceiptSQL = `
 // HasEarlyReceipt reports whether a row after a cursor's key has its receipt before the cursor's AfterID. It reads only
 // the receipts that a comparison of the given rows has read.
 func (b Baseline) HasEarlyReceipt(ctx context.Context, cursor ledger.AuditCursor, compared Scope) (bool, error) {
+	w := b.workspace
+
 	// The rows after a cursor are few, and have to be found by the index.
-	if err := (Scope{IsPartial: true}).configurePlanner(ctx, b.Conn); err != nil {
+	if err := (Scope{IsPartial: true}).configurePlanner(ctx, w.conn); err != nil {
 		return false, err
 	}
 
-	recorded := b.Ledger.Events.RecordedBetween(compared.AfterID, cursor.AfterID)
-	statement := b.Table.SQL(hasEarlyReceiptSQL, "{key}", cursor.Column, "{recorded}", string(recorded))
+	recorded := w.ledger.Events.RecordedBetween(compared.AfterID, cursor.AfterID)
+	statement := w.table.SQL(hasEarlyReceiptSQL, "{key}", cursor.Column, "{recorded}", string(recorded))
 
-	rows, err := outboxtable.Join(ctx, b.Conn, statement, []any{cursor.Key})
+	rows, err := outboxtable.Join(ctx, w.conn, statement, []any{cursor.Key})
 	if err != nil {
 		return false, fmt.Errorf("compare event IDs: %w", err)
 	}
 
-	return rows > 0, compared.configurePlanner(ctx, b.Conn)
+	return rows > 0, compared.configurePlanner(ctx, w.conn)
 }

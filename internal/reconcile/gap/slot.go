@@ -12,24 +12,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/poll"
-	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
-
-// SlotReader finds out which events the replication slot is still going to deliver, so that their rows
-// are not mistaken for missed ones. It never advances the slot.
-//
-// The cheap way is to write a barrier, an empty message in the WAL, and wait until the leader has
-// passed it. If no leader is running, or it is slow, the reader decodes the slot's pending events
-// itself.
-type SlotReader struct {
-	outbox   definition.Outbox
-	conn     *pg.Conn
-	log      ledger.Log
-	progress *progress.Reporter
-}
 
 // maxCopyLagBytes limits the WAL that is decoded a second time to examine a backlog.
 const maxCopyLagBytes = 512 << 20
@@ -41,15 +27,13 @@ var CatchUpTimeout = 5 * time.Second
 // WriteBarrier returns an LSN after every transaction committed so far. A leader confirms an LSN only
 // once it has recorded the events before it, so a slot that has passed the barrier delivers none of
 // them any more.
-func (r SlotReader) WriteBarrier(ctx context.Context) (pglogrepl.LSN, error) {
-	r.progress.Begin("waiting for the slot", 0)
-
+func WriteBarrier(ctx context.Context, conn *pg.Conn) (pglogrepl.LSN, error) {
 	// The function returns an LSN too, but on some Amazon Aurora clusters that is not a position in the WAL.
-	if err := pg.Exec(ctx, r.conn, "write barrier to WAL", statedb.BarrierSQL); err != nil {
+	if err := pg.Exec(ctx, conn, "write barrier to WAL", statedb.BarrierSQL); err != nil {
 		return 0, err
 	}
 
-	return statedb.FlushedLSN(ctx, r.conn)
+	return statedb.FlushedLSN(ctx, conn)
 }
 
 // SlotProgress describes a slot and its leader relative to a barrier.
@@ -68,23 +52,27 @@ func (p SlotProgress) Passed() bool {
 	return p.lagBytes == 0
 }
 
-// ReadProgress describes the slot relative to a barrier. It fails if the slot is unusable.
-func (r SlotReader) ReadProgress(ctx context.Context, barrierLSN pglogrepl.LSN) (SlotProgress, error) {
-	info, err := slot.Read(ctx, r.conn, r.outbox.Slot)
+// ReadSlotProgress describes the slot relative to a barrier. It fails if the slot is unusable.
+func ReadSlotProgress(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, barrierLSN pglogrepl.LSN) (SlotProgress, error) {
+	info, err := slot.Read(ctx, conn, outbox.Slot)
 	if err != nil {
 		return SlotProgress{}, err
 	}
-	if err := info.Fault(r.outbox); err != nil {
+	if err := info.Fault(outbox); err != nil {
 		return SlotProgress{}, err
 	}
 
 	p := SlotProgress{Active: info.Active, lagBytes: uint64(barrierLSN - min(barrierLSN, info.ProcessedLSN()))}
-	p.Head, err = r.log.Head(ctx)
+	p.Head, err = ledger.New(conn, outbox).Log.Head(ctx)
 
 	return p, err
 }
 
-// SlotAccess specifies what [Selection.WaitForSlot] waits for, and what it may do instead.
+// SlotAccess specifies how a comparison finds out which events the slot is still going to deliver, so that
+// their rows are not mistaken for missed ones. The slot is never advanced.
+//
+// The cheap way is to write a barrier, and to wait until the leader has passed it. If no leader is
+// running, or it is slow, the comparison can decode the pending events itself.
 type SlotAccess struct {
 	// PeekIfFree allows reading an inactive slot. No forwarder can start in the meantime.
 	PeekIfFree bool
@@ -96,10 +84,12 @@ type SlotAccess struct {
 	AwaitsQueued bool
 }
 
-// wait returns once each event that the slot held at the call has been recorded by the leader, or is
+// waitForSlot returns once each event that the slot held at the call has been recorded by the leader, or is
 // listed in pending. It fails if the leader makes no progress.
-func (r SlotReader) wait(ctx context.Context, access SlotAccess) (pending eventList, err error) {
-	barrierLSN, err := r.WriteBarrier(ctx)
+func (w *Workspace) waitForSlot(ctx context.Context, access SlotAccess) (pending eventList, err error) {
+	w.progress.Begin("waiting for the slot", 0)
+
+	barrierLSN, err := WriteBarrier(ctx, w.conn)
 	if err != nil {
 		return eventList{}, err
 	}
@@ -110,7 +100,7 @@ func (r SlotReader) wait(ctx context.Context, access SlotAccess) (pending eventL
 	advancedAt := startedAt
 
 	_, err = poll.Until(ctx, poll.NoTimeout, poll.Interval, func() (bool, error) {
-		current, err := r.ReadProgress(ctx, barrierLSN)
+		current, err := ReadSlotProgress(ctx, w.conn, w.outbox, barrierLSN)
 		if err != nil {
 			return true, err
 		}
@@ -123,14 +113,14 @@ func (r SlotReader) wait(ctx context.Context, access SlotAccess) (pending eventL
 			return true, nil
 
 		case access.PeekIfFree && !current.Active:
-			pending, err = r.readPending(ctx, slot.Peek)
+			pending, err = w.readPending(ctx, slot.Peek)
 
 			// A forwarder may have acquired the slot just now.
 			return poll.RetryOn(err, pgerrcode.ObjectInUse)
 
 		case access.CopyIfSlow && isSlow:
 			access.CopyIfSlow = false
-			pending, err = r.readPending(ctx, slot.PeekCopy)
+			pending, err = w.readPending(ctx, slot.PeekCopy)
 
 			// Without a free slot for the copy, keep waiting for the leader.
 			return poll.RetryOn(err, pgerrcode.ConfigurationLimitExceeded)
@@ -140,9 +130,9 @@ func (r SlotReader) wait(ctx context.Context, access SlotAccess) (pending eventL
 			advancedAt = time.Now()
 
 		case time.Since(advancedAt) > poll.StallTimeout:
-			message := fmt.Sprintf("slot %s has made no progress for %s", r.outbox.Slot, poll.StallTimeout)
+			message := fmt.Sprintf("slot %s has made no progress for %s", w.outbox.Slot, poll.StallTimeout)
 
-			return false, fault.NewTransient(message, r.outbox.Command("status"), nil)
+			return false, fault.NewTransient(message, w.outbox.Command("status"), nil)
 		}
 
 		return false, nil
@@ -151,26 +141,26 @@ func (r SlotReader) wait(ctx context.Context, access SlotAccess) (pending eventL
 	return pending, err
 }
 
-// PeekFunc visits the events of a slot without consuming them, as [slot.Peek] and [slot.PeekCopy] do.
-type PeekFunc func(context.Context, *pg.Conn, definition.Outbox, slot.Visitor) error
+// peekFunc visits the events of a slot without consuming them, as [slot.Peek] and [slot.PeekCopy] do.
+type peekFunc func(context.Context, *pg.Conn, definition.Outbox, slot.Visitor) error
 
 // readPending lists the events that the slot holds in pg_temp.outbox_pending.
-func (r SlotReader) readPending(ctx context.Context, peek PeekFunc) (eventList, error) {
-	return listEvents(ctx, r.conn, "outbox_pending", func(visit slot.Visitor) error {
-		return peek(ctx, r.conn, r.outbox, visit)
+func (w *Workspace) readPending(ctx context.Context, peek peekFunc) (eventList, error) {
+	return listEvents(ctx, w.conn, "outbox_pending", func(visit slot.Visitor) error {
+		return peek(ctx, w.conn, w.outbox, visit)
 	})
 }
 
-// examine is like wait, but reports a missing, lost or undecodable slot as needsReplacement instead of
+// examineSlot is like waitForSlot, but reports a missing, lost or undecodable slot as needsReplacement instead of
 // failing. A slot that can be read is always kept, because events whose rows were deleted exist only
 // there. An undecodable slot may be readable in part.
-func (r SlotReader) examine(ctx context.Context) (pending eventList, needsReplacement bool, err error) {
-	pending, err = r.wait(ctx, SlotAccess{PeekIfFree: true, CopyIfSlow: true})
+func (w *Workspace) examineSlot(ctx context.Context) (pending eventList, needsReplacement bool, err error) {
+	pending, err = w.waitForSlot(ctx, SlotAccess{PeekIfFree: true, CopyIfSlow: true})
 	if err == nil {
 		return pending, false, nil
 	}
 
-	info, readErr := slot.Read(ctx, r.conn, r.outbox.Slot)
+	info, readErr := slot.Read(ctx, w.conn, w.outbox.Slot)
 	if readErr != nil {
 		return eventList{}, false, err
 	}
@@ -182,16 +172,16 @@ func (r SlotReader) examine(ctx context.Context) (pending eventList, needsReplac
 	return eventList{}, false, err
 }
 
-// NeedsReplacement reports whether the slot is missing, lost or undecodable. It may read the slot to find out.
-func (r SlotReader) NeedsReplacement(ctx context.Context) (bool, error) {
-	_, needsReplacement, err := r.examine(ctx)
+// NeedsNewSlot reports whether the slot is missing, lost or undecodable. It may read the slot to find out.
+func (w *Workspace) NeedsNewSlot(ctx context.Context) (bool, error) {
+	_, needsReplacement, err := w.examineSlot(ctx)
 
 	return needsReplacement, err
 }
 
 // WaitForReceipts gives a running leader a few seconds to record what it has just published.
 func WaitForReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
-	barrierLSN, err := SlotReader{conn: conn, progress: new(progress.Reporter)}.WriteBarrier(ctx)
+	barrierLSN, err := WriteBarrier(ctx, conn)
 	if err != nil {
 		return err
 	}

@@ -2,41 +2,32 @@ package gap
 
 import (
 	"context"
-	"log/slog"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/identity"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/repairlock"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/continuity"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/damage"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/leaderreport"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Workspace is a connection that is prepared for comparisons. It leaves temporary tables and settings behind, so the
-// connection must not be shared. Its fields never change: what a step finds out is in the value that the step returns.
+// Workspace is a connection that is prepared for comparisons. They leave temporary tables and settings
+// behind, so the connection must not be shared.
 type Workspace struct {
-	Outbox   definition.Outbox
-	Table    outboxtable.Table
-	Conn     *pg.Conn
-	Ledger   ledger.Ledger
-	Damage   damage.Store
-	Reports  leaderreport.Store
-	Slot     SlotReader
-	Progress *progress.Reporter
+	conn     *pg.Conn
+	outbox   definition.Outbox
+	table    outboxtable.Table
+	ledger   ledger.Ledger
+	progress *progress.Reporter
 }
 
 const comparisonSettingsSQL = `
 	SET work_mem = '64MB';
 	SET idle_in_transaction_session_timeout = '10s'`
 
-// Open prepares conn for comparisons. It writes nothing.
-func Open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Workspace, error) {
+// open prepares conn for comparisons. It writes nothing.
+func open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Workspace, error) {
 	table, err := outboxtable.Describe(ctx, conn, outbox)
 	if err != nil {
 		return nil, err
@@ -46,24 +37,13 @@ func Open(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter
 		return nil, err
 	}
 
-	receipts := ledger.New(conn, outbox)
-
-	return &Workspace{
-		Outbox:   outbox,
-		Table:    table,
-		Conn:     conn,
-		Ledger:   receipts,
-		Damage:   damage.New(conn, outbox),
-		Reports:  leaderreport.New(conn, outbox),
-		Slot:     SlotReader{outbox: outbox, conn: conn, log: receipts.Log, progress: reporter},
-		Progress: reporter,
-	}, nil
+	return &Workspace{conn: conn, outbox: outbox, table: table, ledger: ledger.New(conn, outbox), progress: reporter}, nil
 }
 
-// OpenExclusive is [Open] for a caller that is going to act on its result. It takes the lock of package repairlock,
-// which is held until conn is closed.
+// OpenExclusive prepares conn for a caller that is going to act on its comparisons. It takes the lock of
+// package repairlock, which is held until conn is closed.
 func OpenExclusive(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*Workspace, error) {
-	s, err := Open(ctx, conn, outbox, reporter)
+	w, err := open(ctx, conn, outbox, reporter)
 	if err != nil {
 		return nil, err
 	}
@@ -81,103 +61,56 @@ func OpenExclusive(ctx context.Context, conn *pg.Conn, outbox definition.Outbox,
 		}
 	}
 
-	return s, nil
-}
-
-// Exclusively runs work after [OpenExclusive] on an additional connection, and so leaves conn as it is.
-func Exclusively(
-	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger, work func(*Workspace) error,
-) error {
-	reporter := progress.Start(log)
-	defer reporter.Stop()
-
-	conn, err := conn.Another(ctx)
-	if err != nil {
-		return err
-	}
-	defer conn.Release(ctx)
-
-	s, err := OpenExclusive(ctx, conn, outbox, reporter)
-	if err != nil {
-		return err
-	}
-
-	return work(s)
+	return w, nil
 }
 
 // FindRows is the [ledger.RowFinder] of the table.
-func (s *Workspace) FindRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
-	return s.Table.Existing(ctx, s.Conn, eventIDs)
+func (w *Workspace) FindRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+	return w.table.Existing(ctx, w.conn, eventIDs)
 }
 
-// ReadDamage returns the missing, lost and orphaned events, and whether the stream still has what it
-// has acknowledged. If stream is nil, it returns only the damage that the ledger has recorded.
-func (s *Workspace) ReadDamage(ctx context.Context, stream continuity.Stream) (items damage.List, c continuity.History, err error) {
-	if c, err = continuity.Check(ctx, s.Ledger.Log, stream); err != nil {
-		return nil, c, err
-	}
-
-	items, err = s.Damage.All(ctx, c)
-
-	return items, c, err
-}
-
-// WaitForCurrentWriters reports whether the transactions that are writing to the table now have ended within
-// the timeout. The rows of every commit so far are visible then.
-func (s *Workspace) WaitForCurrentWriters(ctx context.Context, timeout time.Duration) (bool, error) {
-	writers, err := s.Table.Writers(ctx, s.Conn)
-	if err != nil {
-		return false, err
-	}
-
-	return s.WaitForWriters(ctx, writers, timeout)
-}
-
-// WaitForWriters reports whether some transactions have ended within the timeout.
-func (s *Workspace) WaitForWriters(ctx context.Context, writers outboxtable.Writers, timeout time.Duration) (bool, error) {
-	if len(writers) == 0 {
-		return true, nil
-	}
-
-	return poll.Until(ctx, timeout, poll.Interval, func() (bool, error) {
-		now, err := s.Table.Writers(ctx, s.Conn)
-
-		return writers.HaveEnded(now), err
-	})
-}
-
-// Baseline is the first step of a comparison: the state of the ledger, the table and the publication
-// before any row is read. Head is the end of the ledger at that time, so later steps can tell which
-// deliveries a running leader has recorded since.
+// Baseline is the state of the ledger, the table and the publication before a comparison reads any row.
+// Head is the end of the ledger at that time, so the comparison can tell which deliveries a running
+// leader has recorded since.
 type Baseline struct {
-	*Workspace
-
 	State       ledger.SourceState
 	Head        ledger.Head
 	Fingerprint outboxtable.Fingerprint
+
+	workspace *Workspace
 }
 
-// Begin begins a comparison. The candidates of an earlier one must no longer be used, because the
-// connection has only one table for them.
+// Begin is like [Workspace.Begin] for a single comparison that takes no lock. conn must not be shared.
+func Begin(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (Baseline, error) {
+	w, err := open(ctx, conn, outbox, reporter)
+	if err != nil {
+		return Baseline{}, err
+	}
+
+	return w.Begin(ctx)
+}
+
+// Begin returns the baseline for a comparison. The result of an earlier one must no longer be used,
+// because the connection has only one table for its rows.
 //
 // It fails with [fault.CodeTableReplaced] while the receipts name the rows of a former table, so no later step has to
 // consider that.
-func (s *Workspace) Begin(ctx context.Context) (base Baseline, err error) {
-	base.Workspace = s
+func (w *Workspace) Begin(ctx context.Context) (base Baseline, err error) {
+	base.workspace = w
 
-	if base.State, err = s.Ledger.Source.State(ctx); err != nil {
+	if base.State, err = w.ledger.Source.State(ctx); err != nil {
 		return Baseline{}, err
 	}
-	if base.Head, err = s.Ledger.Log.Head(ctx); err != nil {
+	if base.Head, err = w.ledger.Log.Head(ctx); err != nil {
 		return Baseline{}, err
 	}
 
-	if base.Fingerprint, err = outboxtable.ReadFingerprint(ctx, s.Conn, s.Outbox); err != nil {
+	if base.Fingerprint, err = outboxtable.ReadFingerprint(ctx, w.conn, w.outbox); err != nil {
 		return Baseline{}, err
 	}
 
 	if base.State.NamesFormerTable(base.Fingerprint) {
-		return Baseline{}, identity.FormerTableError(s.Outbox)
+		return Baseline{}, identity.FormerTableError(w.outbox)
 	}
 
 	return base, nil
@@ -203,10 +136,10 @@ func (b Baseline) RecordUnnamedLoss(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 
-	areDeleted, err := b.Ledger.Cleanup.OthersDeleteRows(ctx, b.FindRows)
+	areDeleted, err := b.workspace.ledger.Cleanup.OthersDeleteRows(ctx, b.workspace.FindRows)
 	if err != nil || !areDeleted {
 		return false, err
 	}
 
-	return b.Ledger.Incidents.RecordUnnamedLoss(ctx)
+	return b.workspace.ledger.Incidents.RecordUnnamedLoss(ctx)
 }

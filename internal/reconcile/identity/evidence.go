@@ -151,18 +151,18 @@ func ReadEvidence(ctx context.Context, conn *pg.Conn, reader continuity.Stream, 
 // addStreamEvidence reads the messages after the newest valid receipt. Among this cluster's events, it
 // sets e.newest to the last one, and e.beforeStart to the last one that the slot had sent before
 // PostgreSQL was started. It sets e.otherSystemID if another cluster has published.
-func (e *Evidence) addStreamEvidence(ctx context.Context, reader continuity.Stream, c continuity.History) error {
+func (e *Evidence) addStreamEvidence(ctx context.Context, reader continuity.Stream, history continuity.History) error {
 	e.hasReadStream = true
-	e.history = c
+	e.history = history
 
 	localSystemID := e.server.SystemIdentifier
-	mark := c.LastIntact.Mark
+	mark := history.LastIntact.Mark
 
 	if mark.Sequence > 0 && mark.SystemID != localSystemID {
 		e.otherSystemID = mark.SystemID
 	}
 
-	return c.ScanUnreceipted(ctx, reader, e.outbox.Source, func(m *stream.MessageInfo) error {
+	return history.ScanUnreceipted(ctx, reader, e.outbox.Source, func(m *stream.MessageInfo) error {
 		if m.SystemID() != localSystemID {
 			e.otherSystemID = m.SystemID()
 			return nil
@@ -240,7 +240,7 @@ func isMissingFromSlot(ctx context.Context, conn *pg.Conn, outbox definition.Out
 // leader confirms an event only after its receipt, so the slot has been recreated, as Patroni does
 // after a restore. It reports whether the messages still have no receipt, and have IDs that a
 // sequence may issue again.
-func isUnrecordedAndReissuable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, c continuity.History) (bool, error) {
+func isUnrecordedAndReissuable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, history continuity.History) (bool, error) {
 	fingerprint, err := outboxtable.ReadFingerprint(ctx, conn, outbox)
 	if err != nil || fingerprint.HasUUIDs {
 		return false, err
@@ -249,5 +249,5 @@ func isUnrecordedAndReissuable(ctx context.Context, conn *pg.Conn, outbox defini
 	// A running leader may have recorded them just now.
 	newest, err := ledger.New(conn, outbox).Log.Latest(ctx, ledger.AnyNumber)
 
-	return newest.Number > 0 && newest.Number == c.LastIntact.Number, err
+	return newest.Number > 0 && newest.Number == history.LastIntact.Number, err
 }

@@ -3,8 +3,10 @@ package outboxtable
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 )
 
 // Writers are the virtual IDs of transactions whose rows in the outbox table may not be visible yet.
@@ -29,4 +31,20 @@ func (t Table) Writers(ctx context.Context, conn *pg.Conn) (Writers, error) {
 // HaveEnded reports whether all of w have ended, given a later result of [Table.Writers].
 func (w Writers) HaveEnded(now Writers) bool {
 	return !slices.ContainsFunc(w, func(writer string) bool { return slices.Contains(now, writer) })
+}
+
+// WaitForWriters returns the transactions that are writing to the table now, and whether they have ended
+// within the timeout. The rows of every commit before the call are visible then.
+func (t Table) WaitForWriters(ctx context.Context, conn *pg.Conn, timeout time.Duration) (writers Writers, haveEnded bool, err error) {
+	if writers, err = t.Writers(ctx, conn); err != nil || len(writers) == 0 {
+		return nil, err == nil, err
+	}
+
+	haveEnded, err = poll.Until(ctx, timeout, poll.Interval, func() (bool, error) {
+		now, err := t.Writers(ctx, conn)
+
+		return writers.HaveEnded(now), err
+	})
+
+	return writers, haveEnded, err
 }
