@@ -136,10 +136,5 @@ func (b Baseline) RecordUnnamedLoss(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 
-	areDeleted, err := b.workspace.ledger.Cleanup.OthersDeleteRows(ctx, b.workspace.FindRows)
-	if err != nil || !areDeleted {
-		return false, err
-	}
-
-	return b.workspace.ledger.Incidents.RecordUnnamedLoss(ctx)
+	return b.workspace.ledger.Incidents.RecordLossIfRowsAreDeleted(ctx, b.workspace.FindRows)
 }

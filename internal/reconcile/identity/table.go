@@ -13,7 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/repairlock"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/damage"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -42,7 +41,8 @@ func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, l
 
 	receipts := ledger.New(conn, outbox)
 
-	if err := recordPossibleLoss(ctx, conn, outbox, log); err != nil {
+	// After the switch, no receipt shows any more which rows were delivered last.
+	if _, err := receipts.Incidents.RecordLossIfRowsAreDeleted(ctx, outboxtable.Finder(conn, outbox)); err != nil {
 		return err
 	}
 
@@ -70,30 +70,6 @@ func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, l
 	if err == nil && log != nil {
 		log.Warn("table replaced", "table", outbox.Table.String(),
 			"effect", "all of its rows are published, even those that are copies of delivered ones")
-	}
-
-	return err
-}
-
-// recordPossibleLoss opens an incident if undelivered rows may have gone with the former table. That is so if it
-// had a gap, or if the new table does not have the rows that were delivered last. After the switch, the
-// ledger shows neither.
-func recordPossibleLoss(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger) error {
-	receipts := ledger.New(conn, outbox)
-
-	state, err := receipts.Source.State(ctx)
-	if err != nil {
-		return err
-	}
-
-	areDeleted, err := receipts.Cleanup.OthersDeleteRows(ctx, outboxtable.Finder(conn, outbox))
-	if mayBeLost := areDeleted || state.GapEvents > 0; err != nil || !mayBeLost {
-		return err
-	}
-
-	isNew, err := receipts.Incidents.RecordUnnamedLoss(ctx)
-	if isNew && log != nil {
-		damage.LogUnnamedLoss(log, outbox.Command("status"))
 	}
 
 	return err
