@@ -128,8 +128,8 @@ func (b Baseline) IsInterrupted() bool {
 	return b.State.Interruption != ledger.Uninterrupted
 }
 
-// RecordUnnamedLoss is called after the slot has certainly been interrupted. The missed events are recovered from the
-// table, which is impossible if the application deletes its rows. In that case, it opens an incident, and returns true.
+// RecordUnnamedLoss opens an incident, and returns true, if the application deletes its rows. Call it after a certain
+// interruption, because no comparison can find a missed row that has been deleted.
 func (b Baseline) RecordUnnamedLoss(ctx context.Context) (bool, error) {
 	// After a change of the event ID's type, no receipt may match a row.
 	if !b.HasSameRowIdentity() {
