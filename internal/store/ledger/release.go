@@ -1,4 +1,4 @@
-package republish
+package ledger
 
 import (
 	"context"
@@ -7,30 +7,27 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
-
-// RequestRelease asks the leader to publish the dead letters that an operator wants retried, and the held
-// events that no dead letter blocks any longer. A release takes three steps:
-//
-//  1. RequestRelease writes a request without events, because more events may be held until the leader acts.
-//  2. [Queue.Schedule] replaces that request by scheduled ones with [ReasonRetry], which list the events.
-//  3. [WithDeadLettersResolved] closes their dead letters together with their receipts.
-func (q Queue) RequestRelease(ctx context.Context) error {
-	return requestRelease(ctx, q.db)
-}
 
 // requestReleaseSQL adds a request that follows every commit so far.
 const requestReleaseSQL = `
 	INSERT INTO {schema}.outbox_request (source, system_id, reason, not_before)
 	SELECT $1::text, ` + statedb.SystemIDSQL + `, 'release', ` + statedb.InsertLSNSQL + ` + 1`
 
-func requestRelease(ctx context.Context, db statedb.DB) error {
-	return db.Exec(ctx, "request a release", requestReleaseSQL, db.Source)
+// RequestRelease asks the leader to publish the dead letters that an operator wants retried, and the held
+// events that no dead letter blocks any longer. A release takes three steps:
+//
+//  1. RequestRelease writes a request without events, because more events may be held until the leader acts.
+//  2. [Queue.Schedule] replaces that request by scheduled ones with [republish.ReasonRetry], which list the events.
+//  3. [withDeadLettersResolved] closes their dead letters together with their receipts.
+func (q Queue) RequestRelease(ctx context.Context) error {
+	return q.db.Exec(ctx, "request a release", requestReleaseSQL, q.source)
 }
 
 // ensureReleaseSQL adds a request if dead letters or held events exist, and no release is waiting.
@@ -46,11 +43,7 @@ const ensureReleaseSQL = `
 // EnsureRelease makes sure that a release is requested if any dead letter or held event is open, and reports
 // whether one is. A new leader calls it, because a failover may have lost the request.
 func (q Queue) EnsureRelease(ctx context.Context) (hasOpen bool, err error) {
-	if err := q.db.QueryRow(ctx, ensureReleaseSQL, q.db.Source).Scan(&hasOpen); err != nil {
-		return false, fmt.Errorf("request a release: %w", err)
-	}
-
-	return hasOpen, nil
+	return pg.QueryValue[bool](ctx, q.db.Conn, "request a release", q.db.SQL(ensureReleaseSQL), q.source)
 }
 
 // scheduleRelease replaces the requests for a release by the events that may now be published. It returns
@@ -78,7 +71,7 @@ func (q Queue) scheduleRelease(
 		}
 
 		// A release is limited in size, so more events may be left.
-		return requestRelease(ctx, tx)
+		return Queue{newStore(tx)}.RequestRelease(ctx)
 	})
 	if err != nil {
 		return decode.Position{}, fmt.Errorf("release held events: %w", err)
@@ -87,10 +80,10 @@ func (q Queue) scheduleRelease(
 	return last, nil
 }
 
-func readReleasable(ctx context.Context, tx statedb.DB) ([]checkpoint.Event, error) {
+func readReleasable(ctx context.Context, tx statedb.DB) ([]Event, error) {
 	rows, _ := tx.Conn.Query(ctx, tx.SQL(deadletter.ReleasableSQL), statedb.BinaryMode, tx.Source) // CollectRows returns the error.
 
-	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (event checkpoint.Event, err error) {
+	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (event Event, err error) {
 		err = row.Scan(&event.DeadLetter, &event.ID)
 
 		return event, err
@@ -102,7 +95,7 @@ const insertRetrySQL = `
 	VALUES ($1, ` + statedb.SystemIDSQL + `, 'retry', $2, $3, $4)`
 
 // insertRetries writes scheduled requests for events that have consecutive positions.
-func insertRetries(ctx context.Context, tx statedb.DB, events []checkpoint.Event) error {
+func insertRetries(ctx context.Context, tx statedb.DB, events []Event) error {
 	for chunk := range slices.Chunk(events, statedb.ChunkSize) {
 		columns := statedb.EncodeEvents(chunk)
 		last := statedb.EncodePosition(chunk[len(chunk)-1].Position)
@@ -115,10 +108,10 @@ func insertRetries(ctx context.Context, tx statedb.DB, events []checkpoint.Event
 	return nil
 }
 
-// WithDeadLettersResolved runs write, which records the delivery or the loss of events. If any of the events
+// withDeadLettersResolved runs write, which records the delivery or the loss of events. If any of the events
 // come from a release, it resolves their dead letters in the same transaction.
-func WithDeadLettersResolved(
-	ctx context.Context, db statedb.DB, events []checkpoint.Event, resolution deadletter.Resolution, write func(statedb.DB) error,
+func withDeadLettersResolved(
+	ctx context.Context, db statedb.DB, events []Event, resolution deadletter.Resolution, write func(statedb.DB) error,
 ) error {
 	var (
 		numbers []int64
@@ -129,7 +122,7 @@ func WithDeadLettersResolved(
 		switch {
 		case event.DeadLetter != 0:
 			numbers = append(numbers, event.DeadLetter)
-		case Reason(event.Republished) == ReasonRetry:
+		case republish.Reason(event.Republished) == republish.ReasonRetry:
 			// A message that has been read back from the stream does not have the number.
 			ids = append(ids, eventid.Normalize(event.ID))
 		}
