@@ -14,6 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/repairlock"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -25,7 +26,7 @@ import (
 // Say that a migration drops the table and creates another, and that event IDs come from a sequence.
 // The ledger has a receipt that says that event 7 was delivered. Row 7 of the new table is either a
 // copy of that event or a new event, and nothing tells which. SwitchTable therefore removes the event IDs from
-// the receipts, so that the next leader publishes every row.
+// the receipts and the gap, so that the next leader publishes every row.
 //
 // The slot must have no events of the former table left, or their receipts would cover rows of the new one.
 func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger) error {
@@ -40,9 +41,18 @@ func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, l
 
 	receipts := ledger.New(conn, outbox)
 
+	// After the switch, no receipt shows any more which rows were delivered last.
+	if _, err := receipts.Incidents.RecordLossIfRowsAreDeleted(ctx, outboxtable.Finder(conn, outbox)); err != nil {
+		return err
+	}
+
 	// The transaction covers every use of the connection.
 	err = pgx.BeginFunc(ctx, conn, func(pgx.Tx) error {
 		if err := receipts.Cleanup.ForgetEvents(ctx); err != nil {
+			return err
+		}
+
+		if err := receipts.Decisions.SetGap(ctx, eventid.None); err != nil {
 			return err
 		}
 
