@@ -322,6 +322,24 @@ tests:
         eval_time: 195m
         exp_samples: []
 
+  - name: deleted messages alert for an hour after their count has grown
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_stream_deleted_messages{job="grown", outbox="outbox"}', values: 0x69 1x80}
+      - {series: 'outbox_cdc_stream_deleted_messages{job="grown-after-expiry", outbox="outbox"}', values: 5x59 2x9 3x80}
+      - {series: 'outbox_cdc_stream_deleted_messages{job="expiring", outbox="outbox"}', values: 5x69 2x80}
+      - {series: 'outbox_cdc_stream_deleted_messages{job="new-pod", outbox="outbox", instance="a"}', values: 3x60 stale}
+      - {series: 'outbox_cdc_stream_deleted_messages{job="new-pod", outbox="outbox", instance="b"}', values: _x70 3x80}
+    promql_expr_test:
+      - expr: &deletions group by (job) (ALERTS{alertname="OutboxCDCMessagesDeleted", alertstate="firing"})
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{job="grown"}', value: 1}
+          - {labels: '{job="grown-after-expiry"}', value: 1}
+      - expr: *deletions
+        eval_time: 135m
+        exp_samples: []
+
   - name: a retention that keeps failing alerts, and one that recovers does not
     interval: 1m
     input_series:

@@ -132,6 +132,19 @@ groups:
           description: "Find out why nats-server lost them. Run: outbox-cdc verify"
           runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-stream-has-lost-its-newest-messages
 
+      # The count remains after a repair, and falls only as the stream's older messages expire. The alert
+      # therefore fires for an hour after the count has grown.
+      - alert: OutboxCDCMessagesDeleted
+        expr: >-
+          max by (job, namespace, outbox) (outbox_cdc_stream_deleted_messages)
+          > min_over_time(max by (job, namespace, outbox) (outbox_cdc_stream_deleted_messages)[1h:30s])
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages have been deleted from the stream of {{ $labels.job }}/{{ $labels.outbox }}"
+          description: "To see whether events are missing, run: outbox-cdc verify"
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#messages-were-deleted-from-the-stream
+
       - alert: OutboxCDCDeadLetters
         expr: last_over_time(max by (job, namespace, outbox) (outbox_cdc_dead_letters)[1h:30s]) > 0
         for: 1m

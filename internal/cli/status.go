@@ -196,6 +196,12 @@ func addServerFields(fields *fieldList, doc status.Document) {
 		fields.addf("stream", "%s: %s, %s, last sequence %d", stream.Name, messages, size, *stream.LastSequence)
 	}
 
+	if deleted := doc.Stream.DeletedMessages; deleted != nil && *deleted > 0 {
+		verify := strings.TrimSpace("outbox-cdc verify " + doc.Definition.Selector)
+
+		fields.addf("deleted", "%s; to see whether events are missing, run: %s", english.Plural(int(*deleted), "message", ""), verify)
+	}
+
 	if mode := doc.Stream.Mode; mode != nil && *mode == sink.ModeSingle {
 		fields.addf("publishing", "%s mode: one event at a time, which is slow", *mode)
 	}

@@ -97,21 +97,22 @@ const (
 
 // Stable codes that concern the stream.
 const (
-	CodeStreamMissing      Code = "stream-missing"
-	CodeStreamRecreated    Code = "stream-recreated"
-	CodeStreamRolledBack   Code = "stream-rolled-back"
-	CodeStreamShared       Code = "stream-shared"
-	CodeStreamUnlimited    Code = "stream-unlimited"
-	CodeStreamLimit        Code = "stream-limit"
-	CodeStreamQuota        Code = "stream-quota"
-	CodeStreamPerSubject   Code = "stream-per-subject"
-	CodeStreamDropped      Code = "stream-dropped"
-	CodeStreamNoInterest   Code = "stream-no-interest"
-	CodeStreamReplicas     Code = "stream-replicas"
-	CodeStreamAsync        Code = "stream-async"
-	CodeStreamPowerFailure Code = "stream-power-failure"
-	CodeStreamBatches      Code = "stream-batches"
-	CodeStreamRepublish    Code = "stream-republish"
+	CodeStreamDeletedMessages Code = "stream-deleted-messages"
+	CodeStreamMissing         Code = "stream-missing"
+	CodeStreamRecreated       Code = "stream-recreated"
+	CodeStreamRolledBack      Code = "stream-rolled-back"
+	CodeStreamShared          Code = "stream-shared"
+	CodeStreamUnlimited       Code = "stream-unlimited"
+	CodeStreamLimit           Code = "stream-limit"
+	CodeStreamQuota           Code = "stream-quota"
+	CodeStreamPerSubject      Code = "stream-per-subject"
+	CodeStreamDropped         Code = "stream-dropped"
+	CodeStreamNoInterest      Code = "stream-no-interest"
+	CodeStreamReplicas        Code = "stream-replicas"
+	CodeStreamAsync           Code = "stream-async"
+	CodeStreamPowerFailure    Code = "stream-power-failure"
+	CodeStreamBatches         Code = "stream-batches"
+	CodeStreamRepublish       Code = "stream-republish"
 )
 
 // NeedsNewSlot reports whether errors with this code are known to be resolved by replacing the slot, which a

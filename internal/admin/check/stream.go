@@ -5,6 +5,8 @@ import (
 	"regexp"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
@@ -64,6 +66,16 @@ func (c *fullCheck) checkPublishing(ctx context.Context) {
 	c.checkPublisher(ctx)
 	c.findings.checkStreamRisks(ctx, c.nats, c.stream)
 	c.findings.checkClock(fault.CodeStreamClock, "NATS", c.natsSkew)
+	c.noteDeletedMessages()
+}
+
+// noteDeletedMessages reports the count without a warning, which no repair could clear: a restored event gets a
+// new sequence, and the old one stays empty.
+func (c *fullCheck) noteDeletedMessages() {
+	if deleted := c.stream.DeletedMessages(); deleted > 0 {
+		c.findings.Add(rules.LevelOK, fault.CodeStreamDeletedMessages, c.Outbox.Command("verify")+" # shows whether events are missing",
+			"stream %s has %s", c.stream.Name, english.Plural(int(deleted), "deleted message", ""))
+	}
 }
 
 // checkPublisher opens a forwarder's publisher, which verifies its permissions without storing a

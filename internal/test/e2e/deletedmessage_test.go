@@ -3,11 +3,14 @@ package e2e
 import (
 	"errors"
 	"fmt"
+	"regexp"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -28,6 +31,100 @@ func (o *outbox) startWithEvents(n int) *forwarder {
 	o.deliverAll()
 
 	return f
+}
+
+const deletedMessagesWarning = `"level":"WARN".*"code":"stream-deleted-messages"`
+
+// expectDeletedMessages first requests the status, which makes the forwarder read the stream's state.
+func (f *forwarder) expectDeletedMessages(want float64) {
+	f.tb.Helper()
+
+	f.get("/status")
+	f.waitMetric("outbox_cdc_stream_deleted_messages", want)
+}
+
+func (o *outbox) deleteMessages(sequences ...uint64) {
+	o.tb.Helper()
+
+	stream := o.openStream()
+
+	for _, sequence := range sequences {
+		if err := stream.DeleteMsg(o.tb.Context(), sequence); err != nil {
+			o.tb.Fatal(err)
+		}
+	}
+}
+
+func TestDeletedMessageIsReportedButChangesNoVerdict(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newProductionOutbox(t)
+	f := o.startWithEvents(3)
+	f.expectDeletedMessages(0)
+
+	entry := o.runbook("guides/troubleshooting", "Messages were deleted from the stream")
+	o.deleteMessages(2)
+
+	if record := f.waitRecord(deletedMessagesWarning); record["hint"] != "outbox-cdc verify" {
+		t.Errorf("the warning is %v, want the hint to run verify", record)
+	}
+
+	entry.next()
+	entry.next("EVENT_ID=" + o.rows()[1])
+	expectIDs(t, o.republished("replay"), o.rows()[1:2])
+
+	// The count outlasts the repair, so it must not keep any command from succeeding.
+	f.expectDeletedMessages(1)
+	o.expectOutput("1 message; to see whether events are missing, run: outbox-cdc verify", "status")
+
+	finding := o.findings("check")["stream-deleted-messages"]
+	if finding.Level != rules.LevelOK || !strings.Contains(finding.Message, "1 deleted message") {
+		t.Errorf("check reports %+v, want the count without a warning", finding)
+	}
+}
+
+func TestLeaderWarnsOnlyOfNewlyDeletedMessages(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("a", 6)
+	o.deleteMessages(2, 3)
+
+	f := o.startStreaming()
+	f.expectDeletedMessages(2)
+	o.deleteMessages(5)
+
+	if record := f.waitRecord(deletedMessagesWarning); record["messages"] != 1.0 {
+		t.Errorf("the first warning is %v, want one of a single message", record)
+	}
+}
+
+func TestHintOfVerifyRestoresAHundredEvents(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startWithEvents(110)
+
+	for sequence := uint64(2); sequence <= 104; sequence++ {
+		o.deleteMessages(sequence)
+	}
+
+	replayHint := regexp.MustCompile(`hint: outbox-cdc (replay [^#\n]+)`)
+
+	for _, missing := range []int{103, 3} {
+		verify := o.run("verify")
+		verify.WaitExit(exitOperator, testenv.Timeout)
+		expectContains(t, verify.Stdout(), fmt.Sprintf(" %d missing", missing))
+
+		o.succeed(strings.Fields(submatch(replayHint, verify.Stderr()))...)
+		o.deliverAll()
+	}
+
+	o.expectUndamaged()
+	o.waitMessageCount(110)
 }
 
 func TestRemovalOfOldestMessagesIsNoDamage(t *testing.T) {
