@@ -113,11 +113,11 @@ var remedies = map[string]remedy{
 	},
 	"deleted message and verify": {
 		provoke: deleteMessage,
-		steps:   []step{{"verify", "outbox-cdc recover.*"}},
+		steps:   []step{{"verify", "outbox-cdc replay.*"}},
 	},
 	"deleted message and show": {
 		provoke: deleteMessage,
-		steps:   []step{{"show --aggregate order/1", "outbox-cdc recover.*"}},
+		steps:   []step{{"show --aggregate order/1", "outbox-cdc replay.*"}},
 	},
 	"dead letter and status": {
 		provoke: correctDeadLetter,

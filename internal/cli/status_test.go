@@ -47,7 +47,7 @@ func TestStatusDescribesDamageOnce(t *testing.T) {
 
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
-	deleteMessage(t, env)
+	env.reportGap(t)
 
 	if stdout, _ := env.run(t, 3, "status"); strings.Count(stdout, "1 event missing") != 1 {
 		t.Errorf("want one description of the missing event:\n%s", stdout)

@@ -159,28 +159,31 @@ func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	limits := map[string]func(*jetstream.StreamConfig){
-		"per stream":  func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = 10 },
-		"per subject": func(cfg *jetstream.StreamConfig) { cfg.MaxMsgsPerSubject = 1 },
+	tests := map[string]struct {
+		limit func(*jetstream.StreamConfig)
+		kept  int
+	}{
+		"per stream":  {func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = 10 }, 10},
+		"per subject": {func(cfg *jetstream.StreamConfig) { cfg.MaxMsgsPerSubject = 1 }, 1},
 	}
 
-	for name, limit := range limits {
+	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 
 			o := newOutbox(t, testenv.SharedNATS(t))
 			o.updateStream(shortWindow)
-			o.updateStream(limit)
+			o.updateStream(test.limit)
 			o.storeUnconfirmed(1000, func() { o.insert("a", 1000) })
 
 			f := o.startStreaming()
 			o.insert("b", 1)
 			o.waitConfirmed()
 
-			messages := o.stored()
-			if last := messages[len(messages)-1]; last.Sequence != 1002 {
-				t.Errorf("%d messages were stored, want 1002", last.Sequence)
-			}
+			// The limit has removed messages that had no receipt, so events may have been repeated. The newest
+			// events must still come last.
+			rows := o.rows()
+			o.expectStored(rows[len(rows)-test.kept:]...)
 			f.expectQuietLog()
 		})
 	}
