@@ -49,6 +49,7 @@ const (
 	CodeTableExposed          Code = "table-exposed"
 	CodeTableUniqueID         Code = "table-unique-id"
 	CodeTableSequenceID       Code = "table-sequence-id"
+	CodeTableNoAggregateID    Code = "table-no-aggregate-id"
 	CodeTableNoTime           Code = "table-no-time"
 	CodeTableFutureTime       Code = "table-future-time"
 	CodeTableAuditIndex       Code = "table-audit-index"

@@ -73,6 +73,7 @@ func (o *observed) evaluate(t *testing.T) rules.Findings {
 
 	return slices.Concat(
 		rules.Installation(&o.Installation),
+		rules.AggregateID(&o.Installation),
 		rules.OccurredAt(&o.Installation),
 		rules.FreeSlots(&o.Installation, o.limits),
 		rules.ReplicationRole(o.Server),
@@ -120,6 +121,7 @@ var ruleCases = []struct {
 	{fault.CodeTableColumnType, rules.Forwarding, func(o *observed) { o.column(decode.FieldPayload).Category = "N" }},
 	{fault.CodeTableColumnType, rules.Forwarding, func(o *observed) { o.column(decode.FieldOccurredAt).BaseType = "boolean" }},
 	{fault.CodeTableUniqueID, rules.Forwarding, func(o *observed) { o.column(decode.FieldEventID).IsUnique = false }},
+	{fault.CodeTableNoAggregateID, nothing, func(o *observed) { o.column(decode.FieldAggregateID).Name = "other" }},
 	{fault.CodeTableNoTime, nothing, func(o *observed) { o.column(decode.FieldOccurredAt).Name = "other" }},
 
 	{fault.CodePublicationMissing, exceptSetup, func(o *observed) { o.Publication = nil }},

@@ -19,6 +19,9 @@ type Plan struct {
 	// Table is nil unless the outbox table existed before.
 	Table *TableUse
 
+	// Columns are those of an existing table. They are listed only if the plan fails for lack of flags.
+	Columns []Column
+
 	// Preview is the message that the newest row would become. It may be nil.
 	Preview *rules.Preview
 
