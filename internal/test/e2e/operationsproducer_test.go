@@ -58,9 +58,8 @@ type journalEntry struct {
 	// mayPassForPruned means that its stream has been deleted, and that its receipt may have had a pruned row too.
 	mayPassForPruned bool
 
-	// isPurged and isInHole mean that an operator has purged or deleted a message of it.
+	// isPurged means that an operator has purged a message of it.
 	isPurged bool
-	isInHole bool
 
 	// isAwaited means that wait has succeeded since its commit, so that it must have a receipt.
 	isAwaited bool

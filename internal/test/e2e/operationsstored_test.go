@@ -17,7 +17,7 @@ import (
 //
 //   - An operator has purged it.
 //   - An incident covers it, and its row was gone when the message was destroyed.
-//   - An operator has accepted or discarded it.
+//   - An operator has accepted, discarded or erased it.
 //   - Its row had been pruned when its stream was deleted.
 
 // rowRetention is short enough for most rows to be gone by the next round.
@@ -132,17 +132,13 @@ func (s *site) pipelinesOfStream() []*pipeline {
 	return slices.DeleteFunc(s.pipelines(), func(p *pipeline) bool { return p.stream != s.stream })
 }
 
-// allowPurgedEvents precedes a purge up to a sequence, which also removes the holes. It requires the producer's lock.
+// allowPurgedEvents precedes a purge up to a sequence. It requires the producer's lock.
 func (s *site) allowPurgedEvents(lastSequence uint64) {
 	for _, p := range s.pipelinesOfStream() {
 		for _, message := range p.readStored() {
 			if message.sequence <= lastSequence {
 				p.journal[message.number].isPurged = true
 			}
-		}
-
-		for _, entry := range p.journal {
-			entry.isPurged = entry.isPurged || entry.isInHole
 		}
 	}
 }
