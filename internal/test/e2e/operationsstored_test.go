@@ -18,6 +18,7 @@ import (
 //   - An operator has purged it.
 //   - An incident covers it, and its row was gone when the message was destroyed.
 //   - An operator has accepted, discarded or erased it.
+//   - Its row was gone when an operator deleted its message.
 //   - Its row had been pruned when its stream was deleted.
 
 // rowRetention is short enough for most rows to be gone by the next round.
