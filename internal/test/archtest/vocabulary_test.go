@@ -16,9 +16,8 @@ var (
 	internalWord = regexp.MustCompile(`(?i)\b(interruptions?|ledgers?|audit(s|ed)?|continuity|` +
 		`refill\w*|high-water|fast-forward\w*|poison\w*|(this|last|next|new|one|forwarder's|leader's) session)\b`)
 
-	// gapOrHole is allowed only in a sentence that says what it is.
-	gapOrHole   = regexp.MustCompile(`(?i)\b(gap|hole)s?\b`)
-	explanation = regexp.MustCompile(`a hole at %s, where `)
+	// gapWord is avoided in messages, which say that rows are missing instead.
+	gapWord = regexp.MustCompile(`(?i)\bgaps?\b`)
 
 	// otherMeaning matches error codes, which are stable.
 	otherMeaning = regexp.MustCompile(`(?i)audit-failing|table-audit-index`)
@@ -45,8 +44,8 @@ func TestMessagesUseNoInternalWords(t *testing.T) {
 
 			expectNoInternalWord(t, name, message)
 
-			if gapOrHole.MatchString(message) && !explanation.MatchString(message) {
-				t.Errorf("%s: say what the gap or hole is: %s", name, message)
+			if gapWord.MatchString(message) {
+				t.Errorf("%s: say what the gap is: %s", name, message)
 			}
 		}
 	}

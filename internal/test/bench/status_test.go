@@ -19,7 +19,7 @@ const (
 	statusTime        metric = "status, ms"
 )
 
-// BenchmarkStatus counts what status reads of a large stream that has no hole.
+// BenchmarkStatus counts what status reads of a large stream that has no deleted messages.
 func BenchmarkStatus(b *testing.B) {
 	results := takeTurns(1, withBaseline(forwarder), func(p program) figures {
 		r := newFixture(b, newBacklogs(b), condition{}).newRun(p)

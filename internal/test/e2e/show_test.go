@@ -151,7 +151,7 @@ func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	}
 	o.expectStates([]string{"delivered"}, "--event-id", strings.ToUpper(ids[1]))
 
-	// The command agrees with verify about a hole, and about a purge.
+	// The command agrees with verify about a deleted message, and about a purge.
 	if err := o.openStream().DeleteMsg(t.Context(), 4); err != nil {
 		t.Fatal(err)
 	}
