@@ -14,7 +14,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/poll"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile/repairlock"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -48,23 +47,11 @@ func SwitchTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, l
 
 	// The transaction covers every use of the connection.
 	err = pgx.BeginFunc(ctx, conn, func(pgx.Tx) error {
-		if err := receipts.Cleanup.ForgetEvents(ctx); err != nil {
-			return err
-		}
-
-		if err := receipts.Decisions.SetGap(ctx, eventid.None); err != nil {
-			return err
-		}
-
-		if err := receipts.Source.Interrupt(ctx); err != nil {
-			return err
-		}
-
 		if err := deadletter.ForgetEventIDs(ctx, conn, outbox); err != nil {
 			return err
 		}
 
-		return receipts.Source.RecordTable(ctx, current)
+		return receipts.Source.ReplaceTable(ctx, current)
 	})
 
 	if err == nil && log != nil {
