@@ -14,15 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// comparison is the work of one search for undelivered rows. It has three steps:
-//
-//  1. Select the candidates, which are usually the rows that are not accounted for: they have no receipt,
-//     and are neither dead letters nor held behind one. The rows of the reported gap are candidates again.
-//  2. Find out what the slot holds. On a busy outbox, that is most of the candidates.
-//  3. Narrow the candidates to those that are neither delivered by now nor in the slot.
-//
-// The slot must be read after the table. Otherwise a row that is committed in between would have
-// no receipt and not be pending, and so seem to be missed.
+// comparison is the state of one [search], or of a count that shares some of its steps.
 type comparison struct {
 	*Workspace
 
@@ -32,10 +24,19 @@ type comparison struct {
 
 	// pending has the events that the slot was seen to hold. It is empty if a leader has passed them all.
 	pending eventList
+
+	// needsSlot and ranges are what else some searches learn from the slot; see [Rows].
+	needsSlot bool
+	ranges    []missedRange
 }
 
 func (b Baseline) newComparison(scope Scope) *comparison {
 	return &comparison{Workspace: b.workspace, base: b, scope: scope, candidates: newCandidates(b.workspace.conn)}
+}
+
+// result returns the candidates that are left.
+func (c *comparison) result() Rows {
+	return Rows{Base: c.base, Scope: c.scope, HasPending: c.pending.count > 0, NeedsSlot: c.needsSlot, candidates: c.candidates, ranges: c.ranges}
 }
 
 const (
@@ -120,17 +121,11 @@ func (c *comparison) peekSlot(ctx context.Context, peek peekFunc) (err error) {
 	return err
 }
 
-// examineAndNarrow takes the last two steps for a command that also copes with an unusable slot.
-func (c *comparison) examineAndNarrow(ctx context.Context, stream continuity.Stream) (missed Rows, err error) {
-	var needsSlot bool
-	if c.pending, needsSlot, err = c.examineSlot(ctx); err != nil {
-		return Rows{}, err
-	}
+// readSlotIfUsable is the step of a command that also copes with an unusable slot.
+func readSlotIfUsable(ctx context.Context, c *comparison) (err error) {
+	c.pending, c.needsSlot, err = c.examineSlot(ctx)
 
-	missed, err = c.narrow(ctx, stream)
-	missed.NeedsSlot = needsSlot
-
-	return missed, err
+	return err
 }
 
 // markDeletedSQL marks the candidates that an earlier comparison has reported to an operator, and whose
@@ -140,40 +135,39 @@ const markDeletedSQL = `
 	SET kind = 'deleted'
 	WHERE kind = 'reported' AND (SELECT true FROM {outbox} o WHERE o.{id_column} = c.event_id::{id_type} LIMIT 1) IS NULL`
 
-// narrow removes the candidates that have been delivered or are going to be, and returns the others. If
-// stream is not nil, a message in it counts as a delivery even without its receipt.
-func (c *comparison) narrow(ctx context.Context, stream continuity.Stream) (Rows, error) {
-	if err := c.ruleOutUnreceipted(ctx, stream); err != nil {
-		return Rows{}, err
+// narrow removes the candidates that have been delivered or are going to be.
+func (c *comparison) narrow(ctx context.Context, s search) error {
+	if err := c.ruleOutUnreceipted(ctx, s.stream); err != nil {
+		return err
 	}
 
 	c.progress.Begin("comparing event IDs", 0)
 
 	if err := c.candidates.ruleOutListed(ctx, c.pending); err != nil {
-		return Rows{}, err
+		return err
 	}
 
 	// The leader has written more receipts while the slot was examined.
 	if err := c.ruleOutAccountedForSince(ctx); err != nil {
-		return Rows{}, err
+		return err
 	}
 
 	if c.candidates.count(Reported) > 0 {
 		if _, err := c.candidates.modify(ctx, c.table.SQL(markDeletedSQL)); err != nil {
-			return Rows{}, err
+			return err
 		}
 	}
 
 	// So far, only the receipts after Scope.AfterID have been searched. But an UPDATE can move
 	// a row from before the audit's cursor to after it, while its receipt stays behind. So the
 	// candidates that are left, usually none, are checked against all receipts.
-	if c.scope.AfterID != ledger.FromStart && !c.scope.trustsAfterID {
-		if _, err := c.candidates.ruleOut(ctx, c.ledger.Events.AccountedFor(ledger.FromStart), Found, deleted); err != nil {
-			return Rows{}, err
-		}
+	if c.scope.AfterID == ledger.FromStart || s.trustsAfterID {
+		return nil
 	}
 
-	return Rows{Base: c.base, Scope: c.scope, HasPending: c.pending.count > 0, candidates: c.candidates}, nil
+	_, err := c.candidates.ruleOut(ctx, c.ledger.Events.AccountedFor(ledger.FromStart), Found, deleted)
+
+	return err
 }
 
 // ruleOutAccountedForSince removes the candidates that have been accounted for since the baseline.
@@ -233,7 +227,7 @@ const markOlderSQL = `
 	  AND NOT EXISTS (SELECT FROM {outbox} o WHERE {scope} AND {event_id} COLLATE "default" = c.event_id)`
 
 // markOlder gives the kind Older to the found rows that are not recent.
-func (c *comparison) markOlder(ctx context.Context) error {
+func markOlder(ctx context.Context, c *comparison) error {
 	if c.candidates.count(Found) == 0 {
 		return nil
 	}
@@ -263,6 +257,10 @@ const (
 
 // markUnchosen gives the kind Unchosen to the candidates that do not match the user's condition.
 func (c *comparison) markUnchosen(ctx context.Context, chosen outboxtable.Condition) error {
+	if c.candidates.isEmpty() {
+		return nil
+	}
+
 	c.progress.Begin("choosing rows", 0)
 
 	err := pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) error {

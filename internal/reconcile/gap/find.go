@@ -12,103 +12,124 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// search describes one way of finding undelivered rows. Every search takes the same steps:
+//
+//  1. Select the candidates, which are the rows that are not accounted for: they have no receipt,
+//     and are neither dead letters nor held behind one. The rows of the reported gap are candidates again.
+//  2. Find out what the slot holds. On a busy outbox, that is most of the candidates.
+//  3. Narrow the candidates to those that are neither delivered by now nor in the slot.
+type search struct {
+	scope Scope
+
+	// readSlot takes step 2. If readsSlotFor lists any kinds, the step is skipped unless there is such a candidate.
+	readSlot     step
+	readsSlotFor []Kind
+
+	// stream, if not nil, makes a message count as a delivery even without its receipt.
+	stream continuity.Stream
+
+	// trustsAfterID spares step 3 the receipts before the afterID of the scope.
+	trustsAfterID bool
+
+	// classify, if not nil, gives other kinds to some of the candidates that are left after step 3.
+	classify step
+}
+
+// step is a part of a comparison that differs between searches.
+type step func(context.Context, *comparison) error
+
+// find takes all steps of a search.
+func (b Baseline) find(ctx context.Context, s search) (Rows, error) {
+	examined, err := b.examine(ctx, s)
+	if err != nil {
+		return Rows{}, err
+	}
+
+	return examined.Narrow(ctx)
+}
+
+// Examined is a search that has read the table and the slot.
+type Examined struct {
+	search     search
+	comparison *comparison
+}
+
+// examine takes steps 1 and 2. The slot must be read after the table. Otherwise a row that is committed in
+// between would have no receipt and not be pending, and so seem to be missed.
+func (b Baseline) examine(ctx context.Context, s search) (Examined, error) {
+	c, err := b.selectUnaccounted(ctx, s.scope)
+	if err != nil {
+		return Examined{}, err
+	}
+
+	if len(s.readsSlotFor) == 0 || c.candidates.count(s.readsSlotFor...) > 0 {
+		err = s.readSlot(ctx, c)
+	}
+
+	return Examined{search: s, comparison: c}, err
+}
+
+// Narrow takes the last step of the search, and returns the undelivered rows.
+func (e Examined) Narrow(ctx context.Context) (Rows, error) {
+	err := e.comparison.narrow(ctx, e.search)
+	if err == nil && e.search.classify != nil {
+		err = e.search.classify(ctx, e.comparison)
+	}
+
+	return e.comparison.result(), err
+}
+
 // Find returns the undelivered rows of a scope, for a command. An unusable slot is no error, but sets
 // [Rows.NeedsSlot]. If stream is not nil, a message counts as a delivery even without its receipt.
 func (b Baseline) Find(ctx context.Context, scope Scope, stream continuity.Stream) (Rows, error) {
-	c, err := b.selectUnaccounted(ctx, scope)
-	if err != nil {
-		return Rows{}, err
-	}
-
-	return c.examineAndNarrow(ctx, stream)
+	return b.find(ctx, search{scope: scope, readSlot: readSlotIfUsable, stream: stream})
 }
 
 // FindBackfill returns the undelivered rows of the whole table, whether or not they have been reported.
-// Those that do not match the condition have the kind [Unchosen].
+// Those that do not match the condition have the kind [Unchosen]. A workspace can do this only once.
 func (b Baseline) FindBackfill(ctx context.Context, chosen outboxtable.Condition) (Rows, error) {
-	c, err := b.selectUnaccounted(ctx, Where("true", nil))
-	if err != nil {
-		return Rows{}, err
-	}
+	classify := func(ctx context.Context, c *comparison) error { return c.markUnchosen(ctx, chosen) }
 
-	if c.candidates.isEmpty() {
-		return c.narrow(ctx, nil)
-	}
-
-	missed, err := c.examineAndNarrow(ctx, nil)
-	if err != nil {
-		return Rows{}, err
-	}
-
-	return missed, c.markUnchosen(ctx, chosen)
+	return b.find(ctx, search{scope: Where("true", nil), readSlot: readSlotIfUsable, readsSlotFor: []Kind{Found}, classify: classify})
 }
 
 // FindBefore returns the undelivered rows that were committed before a new slot begins. The stream is
 // used as in [Baseline.Find].
 func (b Baseline) FindBefore(ctx context.Context, draft *slot.Draft, stream continuity.Stream, onlyRecent bool) (_ Rows, err error) {
-	scope := WholeTable()
+	// Producers have not stopped. The rows that they have committed since the draft began are in it.
+	readDraft := func(ctx context.Context, c *comparison) error {
+		return c.peekSlot(ctx, func(ctx context.Context, _ *pg.Conn, _ definition.Outbox, visit slot.Visitor) error {
+			return draft.Peek(ctx, visit)
+		})
+	}
+
+	s := search{scope: WholeTable(), readSlot: readDraft, readsSlotFor: []Kind{Found, Reported}, stream: stream}
+
 	if onlyRecent && b.State.Stage == ledger.StageReady {
-		if scope, err = b.recentRows(ctx); err != nil {
+		if s.scope, err = b.recentRows(ctx); err != nil {
 			return Rows{}, err
 		}
 
 		// Delivery is waiting, and reading all receipts takes seconds in a large outbox. The audit has made sure that
 		// no row after its cursor had an older receipt. But a key that is a time may be one such as
 		// updated_at, which moves delivered rows past the cursor afterward.
-		scope.trustsAfterID = scope.IsPartial && !b.workspace.table.AuditKey().IsTime
+		s.trustsAfterID = s.scope.IsPartial && !b.workspace.table.AuditKey().IsTime
 	}
 
-	c, err := b.selectUnaccounted(ctx, scope)
-	if err != nil {
-		return Rows{}, err
-	}
-
-	// Producers have not stopped. The rows that they have committed since the draft began are in it.
-	if !c.candidates.isEmpty() {
-		err := c.peekSlot(ctx, func(ctx context.Context, _ *pg.Conn, _ definition.Outbox, visit slot.Visitor) error {
-			return draft.Peek(ctx, visit)
-		})
-		if err != nil {
-			return Rows{}, err
-		}
-	}
-
-	return c.narrow(ctx, stream)
+	return b.find(ctx, s)
 }
 
-// FindRecent returns the undelivered recent rows, for a leader that holds the slot but is not reading it
+// ExamineRecent begins a search of the recent rows, for a leader that holds the slot but is not reading it
 // yet. A decision publishes them in order among the events of the slot.
 //
-// The deadline applies to reading the table and the slot. Once that work is done, it is not given up.
-func (b Baseline) FindRecent(ctx context.Context, deadline time.Time) (Rows, error) {
-	readCtx, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
-
-	scope, err := b.recentRows(readCtx)
+// The last step is left to the caller, which can thus limit the time for the others.
+func (b Baseline) ExamineRecent(ctx context.Context) (Examined, error) {
+	scope, err := b.recentRows(ctx)
 	if err != nil {
-		return Rows{}, err
+		return Examined{}, err
 	}
 
-	c, err := b.selectUnaccounted(readCtx, scope)
-	if err != nil {
-		return Rows{}, err
-	}
-
-	if c.candidates.count(Found) > 0 {
-		if err := c.peekHeldSlot(readCtx); err != nil {
-			return Rows{}, err
-		}
-	}
-
-	ranges, err := c.findMissedRanges(readCtx)
-	if err != nil {
-		return Rows{}, err
-	}
-
-	missed, err := c.narrow(ctx, nil)
-	missed.ranges = ranges
-
-	return missed, err
+	return b.examine(ctx, search{scope: scope, readSlot: readHeldSlot, readsSlotFor: []Kind{Found}})
 }
 
 // Effort is how much work [Baseline.FindUnaudited] has done.
@@ -121,42 +142,30 @@ type Effort struct {
 // FindUnaudited returns the undelivered recent rows. After an interruption it compares the whole table,
 // and the other rows have the kind [Older]. On an idle outbox it writes nothing, not even WAL.
 func (b Baseline) FindUnaudited(ctx context.Context, access SlotAccess) (_ Rows, effort Effort, err error) {
-	scope := WholeTable()
-	if !b.IsInterrupted() {
-		if scope, err = b.recentRows(ctx); err != nil {
-			return Rows{}, effort, err
-		}
-	}
+	waitForLeader := func(ctx context.Context, c *comparison) (err error) {
+		waitingSince := time.Now()
+		c.pending, err = c.waitForSlot(ctx, access)
+		effort.Waited = time.Since(waitingSince)
 
-	var isAccountedFor bool
-	if effort.Rows, isAccountedFor, err = b.probe(ctx, scope); err != nil {
-		return Rows{}, effort, err
-	}
-
-	if isAccountedFor {
-		return Rows{Base: b, Scope: scope, candidates: newCandidates(b.workspace.conn)}, effort, nil
-	}
-
-	c, err := b.selectUnaccounted(ctx, scope)
-	if err != nil {
-		return Rows{}, effort, err
+		return err
 	}
 
 	// The rows of the reported gap stay in it until they are accounted for, whatever the slot holds. If there are no
 	// others, the barrier would only write WAL on an idle server.
-	if c.candidates.count(Found) > 0 {
-		waitingSince := time.Now()
-		if c.pending, err = c.waitForSlot(ctx, access); err != nil {
-			return Rows{}, effort, err
-		}
+	s := search{scope: WholeTable(), readSlot: waitForLeader, readsSlotFor: []Kind{Found}}
 
-		effort.Waited = time.Since(waitingSince)
+	if b.IsInterrupted() {
+		s.classify = markOlder
+	} else if s.scope, err = b.recentRows(ctx); err != nil {
+		return Rows{}, effort, err
 	}
 
-	missed, err := c.narrow(ctx, nil)
-	if err != nil || !b.IsInterrupted() {
-		return missed, effort, err
+	var isAccountedFor bool
+	if effort.Rows, isAccountedFor, err = b.probe(ctx, s.scope); err != nil || isAccountedFor {
+		return b.newComparison(s.scope).result(), effort, err
 	}
 
-	return missed, effort, c.markOlder(ctx)
+	missed, err := b.find(ctx, s)
+
+	return missed, effort, err
 }

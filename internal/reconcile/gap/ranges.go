@@ -13,14 +13,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// peekHeldSlot reads a copy of a slot that the caller holds.
-func (c *comparison) peekHeldSlot(ctx context.Context) error {
+// readHeldSlot is the step of a caller that holds the slot, and so can read only a copy. It also finds
+// out where the missed rows belong among the events.
+func readHeldSlot(ctx context.Context, c *comparison) error {
 	err := c.peekSlot(ctx, slot.PeekCopy)
 	if fault.NeedsNewSlot(err) {
-		return c.peekBrokenSlot(ctx)
+		err = c.peekBrokenSlot(ctx)
+	}
+	if err != nil || c.pending.count == 0 {
+		return err
 	}
 
-	return err
+	if _, err := outboxtable.Join(ctx, c.conn, c.table.SQL(missedRangesSQL), []any{maxMissedRanges}, &c.ranges); err != nil {
+		return fmt.Errorf("order the missed rows: %w", err)
+	}
+
+	return nil
 }
 
 // ruleOutNewerSQL removes the candidates that are newer than every event in the slot.
@@ -65,20 +73,7 @@ type missedRange struct {
 // maxMissedRanges limits the work of the leader, which pauses at each range. The last range takes all remaining rows.
 const maxMissedRanges = 100
 
-// findMissedRanges returns the ranges of the missed rows, oldest first. It returns none if the slot is empty.
-func (c *comparison) findMissedRanges(ctx context.Context) (ranges []missedRange, err error) {
-	if c.pending.count == 0 {
-		return nil, nil
-	}
-
-	if _, err := outboxtable.Join(ctx, c.conn, c.table.SQL(missedRangesSQL), []any{maxMissedRanges}, &ranges); err != nil {
-		return nil, fmt.Errorf("order the missed rows: %w", err)
-	}
-
-	return ranges, nil
-}
-
-// missedRangesSQL returns up to $1 values of [missedRange] as JSON. It joins the candidates c, whose n is their
+// missedRangesSQL returns up to $1 values of [missedRange] as JSON, oldest first. It joins the candidates c, whose n is their
 // place in the table, with the slot's events p, whose n is their place in the slot. A missed row belongs just
 // before the first event that is newer. For the example of [missedRange], merged has:
 //

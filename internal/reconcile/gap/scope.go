@@ -20,9 +20,8 @@ type Scope struct {
 	args      []any
 
 	// AfterID spares a search the older receipts: those of the rows are expected to have higher IDs. A row that
-	// has none of these is still looked up in all receipts, unless trustsAfterID is set.
-	AfterID       int64
-	trustsAfterID bool
+	// has none of these is still looked up in all receipts, unless the search trusts the bound.
+	AfterID int64
 
 	// IsPartial means that there may be rows outside the scope.
 	IsPartial bool
