@@ -36,7 +36,7 @@ func (b Baseline) newComparison(scope Scope) *comparison {
 
 // result returns the candidates that are left.
 func (c *comparison) result() Rows {
-	return Rows{Base: c.base, Scope: c.scope, HasPending: c.pending.count > 0, NeedsSlot: c.needsSlot, candidates: c.candidates, ranges: c.ranges}
+	return Rows{HasPending: c.pending.count > 0, NeedsSlot: c.needsSlot, base: c.base, scope: c.scope, candidates: c.candidates, ranges: c.ranges}
 }
 
 const (
@@ -72,7 +72,7 @@ const (
 func (b Baseline) selectUnaccounted(ctx context.Context, scope Scope) (*comparison, error) {
 	c := b.newComparison(scope)
 
-	if err := c.selectRows(ctx, c.ledger.Events.AccountedFor(scope.AfterID)); err != nil {
+	if err := c.selectRows(ctx, c.ledger.Events.AccountedFor(scope.afterID)); err != nil {
 		return nil, err
 	}
 
@@ -84,7 +84,7 @@ func (b Baseline) selectUnaccounted(ctx context.Context, scope Scope) (*comparis
 func (c *comparison) selectRows(ctx context.Context, excluded eventid.Query) error {
 	c.progress.Begin("reading the table", 0)
 
-	if err := c.scope.configurePlanner(ctx, c.conn); err != nil {
+	if err := c.preferIndexes(ctx, c.scope.isAfterCursor); err != nil {
 		return err
 	}
 
@@ -94,7 +94,7 @@ func (c *comparison) selectRows(ctx context.Context, excluded eventid.Query) err
 	}
 
 	// After a change of the event ID column, the IDs of the gap may name other rows, or none.
-	if c.base.State.GapEvents == 0 || c.scope.ignoresGap || !c.base.HasSameRowIdentity() {
+	if c.base.State.GapEvents == 0 || !c.scope.includesGap || !c.base.HasSameRowIdentity() {
 		return nil
 	}
 
@@ -158,10 +158,10 @@ func (c *comparison) narrow(ctx context.Context, s search) error {
 		}
 	}
 
-	// So far, only the receipts after Scope.AfterID have been searched. But an UPDATE can move
+	// So far, only the receipts after the afterID of the scope have been searched. But an UPDATE can move
 	// a row from before the audit's cursor to after it, while its receipt stays behind. So the
 	// candidates that are left, usually none, are checked against all receipts.
-	if c.scope.AfterID == ledger.FromStart || s.trustsAfterID {
+	if c.scope.afterID == ledger.FromStart || s.trustsAfterID {
 		return nil
 	}
 
@@ -233,7 +233,7 @@ func markOlder(ctx context.Context, c *comparison) error {
 	}
 
 	recent, err := c.base.recentRows(ctx)
-	if err != nil || !recent.IsPartial {
+	if err != nil || !recent.isAfterCursor {
 		return err
 	}
 

@@ -90,7 +90,7 @@ func (b Baseline) Find(ctx context.Context, scope Scope, stream continuity.Strea
 func (b Baseline) FindBackfill(ctx context.Context, chosen outboxtable.Condition) (Rows, error) {
 	classify := func(ctx context.Context, c *comparison) error { return c.markUnchosen(ctx, chosen) }
 
-	return b.find(ctx, search{scope: Where("true", nil), readSlot: readSlotIfUsable, readsSlotFor: []Kind{Found}, classify: classify})
+	return b.find(ctx, search{scope: IgnoringGap("true"), readSlot: readSlotIfUsable, readsSlotFor: []Kind{Found}, classify: classify})
 }
 
 // FindBefore returns the undelivered rows that were committed before a new slot begins. The stream is
@@ -113,7 +113,7 @@ func (b Baseline) FindBefore(ctx context.Context, draft *slot.Draft, stream cont
 		// Delivery is waiting, and reading all receipts takes seconds in a large outbox. The audit has made sure that
 		// no row after its cursor had an older receipt. But a key that is a time may be one such as
 		// updated_at, which moves delivered rows past the cursor afterward.
-		s.trustsAfterID = s.scope.IsPartial && !b.workspace.table.AuditKey().IsTime
+		s.trustsAfterID = s.scope.isAfterCursor && !b.workspace.table.AuditKey().IsTime
 	}
 
 	return b.find(ctx, s)

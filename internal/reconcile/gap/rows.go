@@ -14,15 +14,14 @@ import (
 // Rows is the result of a comparison: the rows that have no receipt, and that the slot will not deliver either.
 // Its methods write a [Decision] about them to the ledger, where the leader finds those that it is to publish.
 type Rows struct {
-	Base  Baseline
-	Scope Scope
-
 	// HasPending means that the slot was seen to hold events, which have no receipts yet.
 	HasPending bool
 
 	// NeedsSlot means that the slot has to be created or replaced before any row can be published.
 	NeedsSlot bool
 
+	base       Baseline
+	scope      Scope
 	candidates *candidates
 
 	// ranges says where the rows belong among the events of the slot. It is usually empty.
@@ -37,6 +36,11 @@ func (r Rows) Count(kinds ...Kind) int64 {
 // IsEmpty reports whether there are no found or reported rows.
 func (r Rows) IsEmpty() bool {
 	return r.candidates.isEmpty()
+}
+
+// IsPartial reports whether the comparison has left out the rows before the audit's cursor.
+func (r Rows) IsPartial() bool {
+	return r.scope.isAfterCursor
 }
 
 // Counts counts the events of a decision.
@@ -61,14 +65,14 @@ func (r Rows) CountEvents(decided Decision) Counts {
 // finds the gap that it has reported a minute ago.
 func (r Rows) ChangesLedger(decided Decision) bool {
 	hasNewRows := r.candidates.count(Found, Older) > 0
-	reportsSameGap := r.CountEvents(decided) == Counts{Gap: r.Base.State.GapEvents}
+	reportsSameGap := r.CountEvents(decided) == Counts{Gap: r.base.State.GapEvents}
 
 	return hasNewRows || !reportsSameGap
 }
 
 // Commit records a decision, and runs finish in the same transaction.
 func (r Rows) Commit(ctx context.Context, decided Decision, finish func() error) (Counts, error) {
-	w := r.Base.workspace
+	w := r.base.workspace
 
 	// The transaction covers every use of the connection.
 	err := pgx.BeginFunc(ctx, w.conn, func(pgx.Tx) error {
@@ -88,9 +92,9 @@ func (r Rows) Commit(ctx context.Context, decided Decision, finish func() error)
 // CommitExclusive commits a decision together with the stage that setup has reached. The workspace must
 // come from [OpenExclusive].
 func (r Rows) CommitExclusive(ctx context.Context, decided Decision, stage ledger.SetupStage) (Counts, error) {
-	source := r.Base.workspace.ledger.Source
+	source := r.base.workspace.ledger.Source
 
-	return r.Commit(ctx, decided, func() error { return source.SaveDecision(ctx, stage, r.Base.Fingerprint.RowIdentity) })
+	return r.Commit(ctx, decided, func() error { return source.SaveDecision(ctx, stage, r.base.Fingerprint.RowIdentity) })
 }
 
 // record writes the receipts and the gap of a decision, within a transaction of the caller.
@@ -99,7 +103,7 @@ func (r Rows) record(ctx context.Context, decided Decision) error {
 		return nil
 	}
 
-	w := r.Base.workspace
+	w := r.base.workspace
 	w.progress.Begin("recording event IDs", 0)
 
 	if err := w.ledger.Decisions.SetGap(ctx, r.candidates.ids(decided.Report...)); err != nil {
@@ -118,19 +122,19 @@ func (r Rows) record(ctx context.Context, decided Decision) error {
 
 	// Until the source has had a slot, the rows without a receipt are its backfill, whichever command or
 	// leader finds them.
-	if r.Base.State.Stage != ledger.StageReady && decided.Request.Reason == republish.ReasonRecover {
+	if r.base.State.Stage != ledger.StageReady && decided.Request.Reason == republish.ReasonRecover {
 		decided.Request.Reason = republish.ReasonBackfill
 	}
 
 	// The leader does not publish an event again that has got a receipt since the baseline.
-	decided.Request.AfterID = r.Base.Head.ID
+	decided.Request.AfterID = r.base.Head.ID
 
 	if err := r.enqueue(ctx, decided); err != nil {
 		return err
 	}
 
 	// The rows of a partial scope are after the audit's cursor, so the next audit checks them anyway.
-	if r.Scope.IsPartial || r.candidates.count(decided.Publish...) == 0 {
+	if r.IsPartial() || r.candidates.count(decided.Publish...) == 0 {
 		return nil
 	}
 
@@ -139,7 +143,7 @@ func (r Rows) record(ctx context.Context, decided Decision) error {
 
 // enqueue writes the requests for the rows that a decision publishes.
 func (r Rows) enqueue(ctx context.Context, decided Decision) error {
-	queue := r.Base.workspace.ledger.Queue
+	queue := r.base.workspace.ledger.Queue
 
 	if len(r.ranges) == 0 {
 		_, err := queue.Enqueue(ctx, decided.Request, r.candidates.ids(decided.Publish...))

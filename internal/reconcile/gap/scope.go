@@ -12,37 +12,40 @@ import (
 
 // Scope is the part of the outbox table that a comparison reads. A periodic audit of a large table, for
 // example, reads only "o.id > 5000", and compares those rows only with the newer receipts.
-//
-// The rows of the reported gap are normally checked again, even if they do not match the condition.
 type Scope struct {
 	// condition selects rows of the table o.
 	condition string
 	args      []any
 
-	// AfterID spares a search the older receipts: those of the rows are expected to have higher IDs. A row that
+	// includesGap adds the rows of the reported gap, wherever they are, and gives them the kind Reported.
+	includesGap bool
+
+	// isAfterCursor means that the condition leaves out the rows that earlier audits have checked.
+	isAfterCursor bool
+
+	// afterID spares a search the older receipts: those of the rows are expected to have higher IDs. A row that
 	// has none of these is still looked up in all receipts, unless the search trusts the bound.
-	AfterID int64
-
-	// IsPartial means that there may be rows outside the scope.
-	IsPartial bool
-
-	// ignoresGap leaves out the reported gap, which is otherwise included wherever its rows are.
-	ignoresGap bool
+	afterID int64
 }
 
-// WholeTable returns the scope of all rows.
+// WholeTable returns the scope of all rows, and of the reported gap.
 func WholeTable() Scope {
-	return Scope{condition: "true"}
+	return Scope{condition: "true", includesGap: true}
 }
 
 // OnlyGap has no rows other than those of the reported gap.
 func OnlyGap() Scope {
-	return Scope{condition: "false"}
+	return Scope{condition: "false", includesGap: true}
 }
 
-// Where returns the rows of the table o that meet a condition, whether or not they are in the reported gap.
-func Where(condition string, args []any) Scope {
-	return Scope{condition: condition, args: args, ignoresGap: true}
+// IgnoringGap returns the rows of the table o that meet a condition, as if no gap had been reported.
+func IgnoringGap(condition string, args ...any) Scope {
+	return Scope{condition: condition, args: args}
+}
+
+// afterCursor returns the rows after the audit's cursor, and the reported gap.
+func afterCursor(cursor *ledger.AuditCursor) Scope {
+	return Scope{condition: "o." + cursor.Column + " > $1", args: []any{cursor.Key}, includesGap: true, isAfterCursor: true, afterID: cursor.AfterID}
 }
 
 const (
@@ -69,7 +72,7 @@ func (b Baseline) recentRows(ctx context.Context) (Scope, error) {
 		}
 
 		if reachesCursor {
-			return Scope{condition: "o." + key.Identifier + " > $1", args: []any{cursor.Key}, AfterID: cursor.AfterID, IsPartial: true}, nil
+			return afterCursor(cursor), nil
 		}
 	}
 
@@ -82,17 +85,17 @@ func (b Baseline) recentRows(ctx context.Context) (Scope, error) {
 	// application which deletes its rows at once a search of its many receipts.
 	scope := WholeTable()
 	if !hasRows {
-		scope.AfterID = b.Head.ID
+		scope.afterID = b.Head.ID
 	}
 
 	return scope, nil
 }
 
-// configurePlanner disables sequential scans for a partial scope, and enables them otherwise. Without
+// preferIndexes disables or enables sequential scans for the statements that follow. Without
 // statistics, the planner expects a third of the rows to follow the audit's cursor, and would scan the
 // whole table and ledger every minute.
-func (s Scope) configurePlanner(ctx context.Context, conn *pg.Conn) error {
-	return pg.Exec(ctx, conn, "configure session", `SELECT set_config('enable_seqscan', $1, false)`, strconv.FormatBool(!s.IsPartial))
+func (w *Workspace) preferIndexes(ctx context.Context, isPreferred bool) error {
+	return pg.Exec(ctx, w.conn, "configure session", `SELECT set_config('enable_seqscan', $1, false)`, strconv.FormatBool(!isPreferred))
 }
 
 const (
@@ -106,7 +109,7 @@ const (
 func (b Baseline) probe(ctx context.Context, scope Scope) (count int64, isAccountedFor bool, err error) {
 	w := b.workspace
 
-	if err := scope.configurePlanner(ctx, w.conn); err != nil {
+	if err := w.preferIndexes(ctx, scope.isAfterCursor); err != nil {
 		return 0, false, err
 	}
 
@@ -119,7 +122,7 @@ func (b Baseline) probe(ctx context.Context, scope Scope) (count int64, isAccoun
 		return count, false, nil
 	}
 
-	statement := w.table.SQL(anyRowSQL, "{scope}", scope.condition, "{excluded}", string(w.ledger.Events.AccountedFor(scope.AfterID)))
+	statement := w.table.SQL(anyRowSQL, "{scope}", scope.condition, "{excluded}", string(w.ledger.Events.AccountedFor(scope.afterID)))
 
 	unaccounted, err := outboxtable.Join(ctx, w.conn, statement, scope.args)
 	if err != nil {
@@ -135,23 +138,31 @@ const hasEarlyReceiptSQL = `
 	  AND EXISTS (SELECT FROM ({recorded}) event WHERE event.event_id = {event_id} COLLATE "default")
 	LIMIT 1`
 
-// HasEarlyReceipt reports whether a row after a cursor's key has its receipt before the cursor's AfterID. It reads only
-// the receipts that a comparison of the given rows has read.
-func (b Baseline) HasEarlyReceipt(ctx context.Context, cursor ledger.AuditCursor, compared Scope) (bool, error) {
-	w := b.workspace
+// VerifyCursor returns the audit's next cursor with an AfterID that precedes the receipts of all rows after its key.
+// It reads only the receipts that the comparison has read.
+//
+// The proposed AfterID usually does. But a row that is dated next year stays after every cursor, and a commit that
+// waits for a standby server can get its receipt before its row is visible. If there is such a row, the cursor
+// keeps the AfterID of the comparison, which has been verified in the same way.
+func (r Rows) VerifyCursor(ctx context.Context, next ledger.AuditCursor) (*ledger.AuditCursor, error) {
+	w := r.base.workspace
 
-	// The rows after a cursor are few, and have to be found by the index.
-	if err := (Scope{IsPartial: true}).configurePlanner(ctx, w.conn); err != nil {
-		return false, err
+	// The rows after a cursor are few, even if the comparison has read the whole table.
+	if err := w.preferIndexes(ctx, true); err != nil {
+		return nil, err
 	}
 
-	recorded := w.ledger.Events.RecordedBetween(compared.AfterID, cursor.AfterID)
-	statement := w.table.SQL(hasEarlyReceiptSQL, "{key}", cursor.Column, "{recorded}", string(recorded))
+	recorded := w.ledger.Events.RecordedBetween(r.scope.afterID, next.AfterID)
+	statement := w.table.SQL(hasEarlyReceiptSQL, "{key}", next.Column, "{recorded}", string(recorded))
 
-	rows, err := outboxtable.Join(ctx, w.conn, statement, []any{cursor.Key})
+	early, err := outboxtable.Join(ctx, w.conn, statement, []any{next.Key})
 	if err != nil {
-		return false, fmt.Errorf("compare event IDs: %w", err)
+		return nil, fmt.Errorf("compare event IDs: %w", err)
 	}
 
-	return rows > 0, compared.configurePlanner(ctx, w.conn)
+	if early > 0 {
+		next.AfterID = r.scope.afterID
+	}
+
+	return &next, w.preferIndexes(ctx, r.scope.isAfterCursor)
 }
