@@ -60,6 +60,13 @@ type Situation struct {
 // receipt. That is never so for a reported row, which was missing before the interruption.
 func Decide(s Situation) Decision {
 	request := republish.Request{Reason: republish.ReasonRecover}
+
+	// Until the source has had a slot, the rows without a receipt are its backfill, whichever command or
+	// leader finds them.
+	if s.Stage != ledger.StageReady {
+		request.Reason = republish.ReasonBackfill
+	}
+
 	reportAll := Decision{Report: []Kind{Found, Older, Reported}}
 
 	switch {
@@ -85,6 +92,12 @@ func Decide(s Situation) Decision {
 	default:
 		return Decision{Publish: []Kind{Found, Older}, Request: request, Report: []Kind{Reported}, OnlyRecentRows: true}
 	}
+}
+
+// ResetsCursor reports whether the audit has to start over after a decision, to check that the queued rows get
+// their receipts. The rows of a partial comparison are after the cursor, so the next audit checks them anyway.
+func (r Rows) ResetsCursor(decided Decision) bool {
+	return !r.IsPartial() && r.Count(decided.Publish...) > 0
 }
 
 // Situation returns the situation that the ledger has recorded.

@@ -8,7 +8,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
 // Rows is the result of a comparison: the rows that have no receipt, and that the slot will not deliver either.
@@ -70,7 +69,8 @@ func (r Rows) ChangesLedger(decided Decision) bool {
 	return hasNewRows || !reportsSameGap
 }
 
-// Commit records a decision, and runs finish in the same transaction.
+// Commit records a decision, and runs finish in the same transaction. It also resets the audit's cursor
+// if [Rows.ResetsCursor] says so.
 func (r Rows) Commit(ctx context.Context, decided Decision, finish func() error) (Counts, error) {
 	w := r.base.workspace
 
@@ -120,22 +120,11 @@ func (r Rows) record(ctx context.Context, decided Decision) error {
 		return err
 	}
 
-	// Until the source has had a slot, the rows without a receipt are its backfill, whichever command or
-	// leader finds them.
-	if r.base.State.Stage != ledger.StageReady && decided.Request.Reason == republish.ReasonRecover {
-		decided.Request.Reason = republish.ReasonBackfill
-	}
-
 	// The leader does not publish an event again that has got a receipt since the baseline.
 	decided.Request.AfterID = r.base.Head.ID
 
-	if err := r.enqueue(ctx, decided); err != nil {
+	if err := r.enqueue(ctx, decided); err != nil || !r.ResetsCursor(decided) {
 		return err
-	}
-
-	// The rows of a partial scope are after the audit's cursor, so the next audit checks them anyway.
-	if r.IsPartial() || r.candidates.count(decided.Publish...) == 0 {
-		return nil
 	}
 
 	return w.ledger.Source.ForgetAuditCursor(ctx)
