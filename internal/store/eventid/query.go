@@ -28,6 +28,11 @@ func Union(first, second Query) Query {
 	return "(" + first + ") UNION ALL (" + second + ")"
 }
 
+// Except returns the IDs of the first query that the second does not have.
+func Except(first, second Query) Query {
+	return "(" + first + ") EXCEPT (" + second + ")"
+}
+
 // Normalize returns an event ID as the state tables store it. It changes only IDs that PostgreSQL would
 // reject as text.
 func Normalize(id string) string {

@@ -55,6 +55,16 @@ func (o *outbox) deleteMessages(sequences ...uint64) {
 	}
 }
 
+// expectOnlyMissing checks that verify misses one event, and that its hint names that event.
+func (o *outbox) expectOnlyMissing(eventID string) {
+	o.tb.Helper()
+
+	verify := o.run("verify")
+	verify.WaitExit(exitOperator, testenv.Timeout)
+	expectContains(o.tb, verify.Stdout(), " 1 missing")
+	expectContains(o.tb, verify.Stderr(), eventID)
+}
+
 func TestDeletedMessageIsReportedButChangesNoVerdict(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
@@ -125,6 +135,48 @@ func TestHintOfVerifyRestoresAHundredEvents(t *testing.T) {
 
 	o.expectUndamaged()
 	o.waitMessageCount(110)
+}
+
+func TestPurgeDoesNotHideADeletedReplay(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startWithEvents(10)
+	replayed := o.rows()[0]
+
+	o.purge(jetstream.WithPurgeKeep(5))
+	o.succeed("replay", "--event-id", replayed)
+	o.deliverAll()
+	o.deleteMessages(11)
+
+	o.expectOnlyMissing(replayed)
+}
+
+func TestDeletedMessageIsHarmlessWithAnotherCopy(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startWithEvents(10)
+	rows := o.rows()
+
+	o.succeed("replay", "--event-id", rows[2], "--event-id", rows[3], "--event-id", rows[4])
+	o.deliverAll()
+
+	// One event loses its original, and another its copy.
+	o.deleteMessages(3, 12)
+	o.expectUndamaged()
+
+	// The third loses both.
+	o.deleteMessages(5, 13)
+	o.expectOnlyMissing(rows[4])
+	o.expectPrune(pruned{Deleted: 9, Kept: 1})
+
+	o.succeed("replay", "--event-id", rows[4])
+	o.expectUndamaged()
+	o.expectPrune(pruned{Deleted: 1})
+	o.expectUndamaged()
 }
 
 func TestRemovalOfOldestMessagesIsNoDamage(t *testing.T) {
