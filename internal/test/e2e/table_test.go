@@ -121,8 +121,8 @@ func TestTableRebuiltInTwoStepsRepeatsNothing(t *testing.T) {
 	want := o.rows()
 	o.exec("DROP TABLE outbox", "ALTER TABLE rebuilt RENAME TO outbox")
 
-	// Its rows were not copied, so they look deleted.
+	// Its rows were not copied, but the slot has their events. The rows that were delivered before the change exist.
 	o.startStreaming()
-	expectError(t, o.run("wait"), exitOperator, "events may be lost", "accept")
+	o.expectUndamaged()
 	expectIDs(t, o.publishedIDs(), want)
 }
