@@ -70,6 +70,17 @@ func TestFormerTablesGapHoldsBackNoRow(t *testing.T) {
 	o.expectUnnamedLoss(true)
 }
 
+func TestNewTableWithOtherIDTypeIsPublished(t *testing.T) {
+	t.Parallel()
+
+	o := newSerialOutbox(t)
+	o.replaceTable(5)
+	o.Exec("ALTER TABLE outbox ALTER event_id TYPE bigint")
+	o.switchTable()
+
+	o.expect(noRow, "true")
+}
+
 func TestNewTableWithoutDeliveredRowsIsAnIncident(t *testing.T) {
 	t.Parallel()
 
