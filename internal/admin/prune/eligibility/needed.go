@@ -74,7 +74,8 @@ func (n *neededEvents) refresh(ctx context.Context) error {
 			}
 		}
 
-		n.size, n.lookups = 0, 0
+		n.size = 0
+		n.lookups = 0
 		missing = Needed(n.ledger.Events)
 	}
 
