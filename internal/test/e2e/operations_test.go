@@ -137,6 +137,9 @@ type site struct {
 
 	// replacedTable is the name that the table had when it was replaced in this round, or "".
 	replacedTable string
+
+	// isStreamRestored means that a backup has replaced the stream in this round.
+	isStreamRestored bool
 }
 
 func newSite(t *testing.T, seed uint64, setup outboxSetup) *site {
@@ -173,6 +176,7 @@ func (s *site) play(operations round) {
 	s.t.Helper()
 
 	s.replacedTable = ""
+	s.isStreamRestored = false
 
 	for _, operation := range operations {
 		s.endOutages(operation.cannotRunDuring...)
