@@ -208,7 +208,7 @@ func TestRequestsAndReceiptsShareTheirIDs(t *testing.T) {
 	l.Exec("ALTER TABLE outbox_cdc.outbox_receipt ALTER id RESTART")
 	l.store(ledger.Receipt{})
 	l.Exec("ALTER TABLE outbox_cdc.outbox_receipt ALTER id RESTART")
-	l.enqueue(republish.ReasonReplay, 0, "b")
+	l.enqueue(republish.ReasonRecover, 0, "b")
 
 	if got := l.head().ID; got != firstID+3 {
 		t.Errorf("the newest ID is %d, want %d", got, firstID+3)
