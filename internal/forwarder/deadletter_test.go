@@ -180,13 +180,15 @@ func (db *simPostgres) insertDeadLetter(e deadletter.Entry) {
 		retried.resolvedLSN = cmp.Or(retried.resolvedLSN, db.endLSN)
 	}
 
-	// This is a documented limit. An event that a rollback has taken from the stream, and that cannot be published
+	db.world.wasSetAside[d.row.name] = true
+
+	// An event that a rollback has taken from the stream, and that cannot be published
 	// again, takes its turn behind the rows that are open already.
 	followsDeadLetter := slices.ContainsFunc(db.deadLetters, func(other *simDeadLetter) bool {
 		return other.key == d.key && other.position.Compare(d.position) < 0 && (other.resolvedLSN == 0 || db.world.wasDiscarded[other.row.name])
 	})
 	if db.world.wasPublished[d.row.name] && (!d.isHeld || followsDeadLetter) {
-		db.world.hasLostItsTurn[d.row.name] = true
+		db.world.loseTurn(d.row.name, blockedRefill)
 	}
 
 	db.deadLetters = append(db.deadLetters, d)
@@ -412,12 +414,12 @@ func (w *world) resolveAll() {
 }
 
 // checkAggregateOrder is called when the stream stores the event of a row. The earlier events of its aggregate must
-// be there already, except for those that were given up or lost, or that have lost their turns.
+// be there already, unless an exemption applies.
 func (w *world) checkAggregateOrder(row string) {
 	w.wasPublished[row] = true
 
 	aggregateID := w.aggregateIDs[row]
-	if aggregateID == "" || w.lostInFailover[row] || w.hasLostItsTurn[row] {
+	if aggregateID == "" || w.lostInFailover[row] {
 		return
 	}
 
@@ -434,7 +436,7 @@ func (w *world) checkAggregateOrder(row string) {
 			continue
 		}
 
-		if mayBeAbsent := w.wasDiscarded[e.name] || w.hasLostItsTurn[e.name] || w.wasLost[e.id]; !mayBeAbsent {
+		if !w.allows(w.reasonToWait(e)) && !w.allows(w.lostTurns[row]) {
 			w.violate(aggregateOrder, "row %s has overtaken row %s", row, e.name)
 
 			return

@@ -165,3 +165,30 @@ func TestSlotAdvancesBehindALaggingStandby(t *testing.T) {
 		}
 	})
 }
+
+// The slot cannot send a recovered event again. If the stream had newer events when a failover lost the hold, the next
+// leader would hold the newer event of the aggregate first.
+func TestHoldOfARecoveredEventIsReplicatedFirst(t *testing.T) {
+	runScenario(t, func(w *world, _ *process) {
+		db := w.postgres
+		w.useUUIDs()
+
+		w.commitTo("1", poisonSuffix)
+		w.wait(time.Minute)
+
+		standby := db.addSynchronousStandby(time.Second)
+
+		w.commitTo("1", "recovered")
+		db.replaceSlot()
+		w.commitTo("1", "newer")
+		w.commitTo("2", "other")
+
+		w.waitUntil(func() bool { return w.stream.has(delivery{row: "other"}) })
+		db.promoteAt(standby.commitEndLSN)
+		w.wait(time.Minute)
+
+		w.resolveAll()
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}

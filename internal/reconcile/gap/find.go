@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/jackc/pglogrepl"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/continuity"
@@ -38,45 +40,26 @@ type search struct {
 // step is a part of a comparison that differs between searches.
 type step func(context.Context, *comparison) error
 
-// find takes all steps of a search.
+// find takes the steps of a search. The slot must be read after the table. Otherwise a row that is committed in
+// between would have no receipt and not be pending, and so seem to be missed.
 func (b Baseline) find(ctx context.Context, s search) (Rows, error) {
-	examined, err := b.examine(ctx, s)
+	c, err := b.selectUnaccounted(ctx, s.scope)
 	if err != nil {
 		return Rows{}, err
 	}
 
-	return examined.Narrow(ctx)
-}
-
-// Examined is a search that has read the table and the slot.
-type Examined struct {
-	search     search
-	comparison *comparison
-}
-
-// examine takes steps 1 and 2. The slot must be read after the table. Otherwise a row that is committed in
-// between would have no receipt and not be pending, and so seem to be missed.
-func (b Baseline) examine(ctx context.Context, s search) (Examined, error) {
-	c, err := b.selectUnaccounted(ctx, s.scope)
-	if err != nil {
-		return Examined{}, err
-	}
-
 	if len(s.readsSlotFor) == 0 || c.candidates.count(s.readsSlotFor...) > 0 {
-		err = s.readSlot(ctx, c)
+		if err := s.readSlot(ctx, c); err != nil {
+			return Rows{}, err
+		}
 	}
 
-	return Examined{search: s, comparison: c}, err
-}
-
-// Narrow takes the last step of the search, and returns the undelivered rows.
-func (e Examined) Narrow(ctx context.Context) (Rows, error) {
-	err := e.comparison.narrow(ctx, e.search)
-	if err == nil && e.search.classify != nil {
-		err = e.search.classify(ctx, e.comparison)
+	err = c.narrow(ctx, s)
+	if err == nil && s.classify != nil {
+		err = s.classify(ctx, c)
 	}
 
-	return e.comparison.result(), err
+	return c.result(), err
 }
 
 // Find returns the undelivered rows of a scope, for a command. An unusable slot is no error, but sets
@@ -119,17 +102,19 @@ func (b Baseline) FindBefore(ctx context.Context, draft *slot.Draft, stream cont
 	return b.find(ctx, s)
 }
 
-// ExamineRecent begins a search of the recent rows, for a leader that holds the slot but is not reading it
+// FindRecent returns the undelivered recent rows, for a leader that holds the slot but is not reading it
 // yet. A decision publishes them in order among the events of the slot.
 //
-// The last step is left to the caller, which can thus limit the time for the others.
-func (b Baseline) ExamineRecent(ctx context.Context) (Examined, error) {
+// The events that commit before fromLSN count as missed even if the slot holds them, because the leader omits them.
+func (b Baseline) FindRecent(ctx context.Context, fromLSN pglogrepl.LSN) (Rows, error) {
 	scope, err := b.recentRows(ctx)
 	if err != nil {
-		return Examined{}, err
+		return Rows{}, err
 	}
 
-	return b.examine(ctx, search{scope: scope, readSlot: readHeldSlot, readsSlotFor: []Kind{Found}})
+	readSlot := func(ctx context.Context, c *comparison) error { return c.readHeldSlot(ctx, fromLSN) }
+
+	return b.find(ctx, search{scope: scope, readSlot: readSlot, readsSlotFor: []Kind{Found}})
 }
 
 // Effort is how much work [Baseline.FindUnaudited] has done.

@@ -15,10 +15,10 @@ import (
 
 // readHeldSlot is the step of a caller that holds the slot, and so can read only a copy. It also finds
 // out where the missed rows belong among the events.
-func readHeldSlot(ctx context.Context, c *comparison) error {
-	err := c.peekSlot(ctx, slot.PeekCopy)
-	if fault.NeedsNewSlot(err) {
-		err = c.peekBrokenSlot(ctx)
+func (c *comparison) readHeldSlot(ctx context.Context, fromLSN pglogrepl.LSN) error {
+	err := c.peekSlot(ctx, startingAt(fromLSN, slot.PeekCopy))
+	if isBroken(err) {
+		err = c.peekBrokenSlot(ctx, fromLSN)
 	}
 	if err != nil || c.pending.count == 0 {
 		return err
@@ -29,6 +29,22 @@ func readHeldSlot(ctx context.Context, c *comparison) error {
 	}
 
 	return nil
+}
+
+// startingAt makes a peek leave out the events that commit before an LSN.
+func startingAt(lsn pglogrepl.LSN, peek peekFunc) peekFunc {
+	return func(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit slot.Visitor) error {
+		return peek(ctx, conn, outbox, func(eventID string, commitLSN pglogrepl.LSN) {
+			if commitLSN >= lsn {
+				visit(eventID, commitLSN)
+			}
+		})
+	}
+}
+
+// isBroken reports whether the leader will fail with the same error, once it has published what the slot can deliver.
+func isBroken(err error) bool {
+	return fault.NeedsNewSlot(err) || slot.IsUnreadable(err)
 }
 
 // ruleOutNewerSQL removes the candidates that are newer than every event in the slot.
@@ -43,9 +59,9 @@ const ruleOutNewerSQL = `
 // peekBrokenSlot examines a slot that the server can decode only up to some point, as after its publication was
 // dropped. The leader publishes the events up to that point before the slot is replaced, so the rows that the slot
 // has missed earlier have to be queued now. Newer rows are left to the replacement.
-func (c *comparison) peekBrokenSlot(ctx context.Context) error {
+func (c *comparison) peekBrokenSlot(ctx context.Context, fromLSN pglogrepl.LSN) error {
 	err := c.peekSlot(ctx, func(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit slot.Visitor) error {
-		if err := slot.PeekDeliverableCopy(ctx, conn, outbox, visit); !fault.NeedsNewSlot(err) {
+		if err := startingAt(fromLSN, slot.PeekDeliverableCopy)(ctx, conn, outbox, visit); !isBroken(err) {
 			return err
 		}
 

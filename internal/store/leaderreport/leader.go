@@ -53,6 +53,9 @@ type Report struct {
 
 	Progress Progress `json:"progress,omitzero"`
 
+	// IsSearching means that new events wait while the leader searches for rows that the slot has missed.
+	IsSearching bool `json:"is_searching,omitempty"`
+
 	// WaitingForStandbySince is zero unless events have waited too long for a synchronous standby server.
 	WaitingForStandbySince time.Time `json:"waiting_for_standby_since,omitzero"`
 }
