@@ -54,7 +54,7 @@ func (t simTables) recoverRecent(ctx context.Context, supersededLSN pglogrepl.LS
 			return err
 		}
 
-		recovered = w.recoverGapBefore(supersededLSN)
+		recovered = w.recoverGapBefore(max(t.postgres.confirmedLSN, supersededLSN))
 
 		return nil
 	})
@@ -258,6 +258,34 @@ func TestStaleSlotHidesNoMissedRow(t *testing.T) {
 		w.postgres.promoteWithStaleSlot()
 		w.postgres.hasNoFreeSlot = false
 
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
+
+// A recovery that was scheduled where the stale slot begins would precede the dead letter, and so escape its hold.
+func TestStaleSlotLetsNoRecoveryPassAHold(t *testing.T) {
+	runScenario(t, func(w *world, former *process) {
+		db := w.postgres
+		staleLSN := db.confirmedLSN
+
+		w.commitTo("1", poisonSuffix)
+		w.wait(10 * time.Second)
+		db.physicalSlotLSN = db.endLSN
+		w.wait(10 * time.Second)
+
+		w.missBetweenLeaders(former, ledger.Certain)
+
+		db.hasNoFreeSlot = true
+		w.startProcess()
+		w.wait(10 * time.Second)
+
+		db.staleLSN = staleLSN
+		db.promoteWithStaleSlot()
+		db.hasNoFreeSlot = false
+		w.wait(time.Minute)
+
+		w.resolveAll()
 		w.wait(time.Minute)
 		w.checkConvergence()
 	})

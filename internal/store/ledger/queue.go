@@ -136,6 +136,40 @@ func (q Queue) LastPosition(ctx context.Context) (decode.Position, error) {
 	return statedb.DecodePosition(position), err
 }
 
+const deliveredSinceRecoverySQL = `
+	SELECT ` + statedb.EventColumnsSQL + `
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND kind = 'delivery' AND state IN ('stored', 'queued') AND positions < $2
+	  AND id > (SELECT min(after_id)
+	            FROM {schema}.outbox_request
+	            WHERE source = $1 AND reason = 'recover' AND last_position IS NOT NULL)
+	ORDER BY id DESC`
+
+// DeliveredSinceRecovery returns the events that have been delivered since the oldest scheduled recovery was
+// requested, with the position of their first delivery. It reads only the receipts that begin before a position, and
+// includes those that are queued for a refill. The result is empty if no recovery is scheduled.
+func (q Queue) DeliveredSinceRecovery(ctx context.Context, before decode.Position) (map[string]decode.Position, error) {
+	receipts, err := collect[statedb.EventColumns](ctx, q.store, deliveredSinceRecoverySQL, q.source, statedb.EncodePosition(before))
+	if err != nil {
+		return nil, err
+	}
+
+	positions := map[string]decode.Position{}
+
+	for _, receipt := range receipts {
+		events, err := receipt.Decode()
+		if err != nil {
+			return nil, err
+		}
+
+		for _, event := range events {
+			positions[event.ID] = event.Position
+		}
+	}
+
+	return positions, nil
+}
+
 // entriesAfterSQL returns up to 500 entries that end after position $2, and of those only the ones that
 // begin within the first 10,000 events. It never separates entries that end at the same position, because
 // the next page starts after that position.

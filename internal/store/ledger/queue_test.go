@@ -2,6 +2,7 @@ package ledger_test
 
 import (
 	"errors"
+	"maps"
 	"slices"
 	"testing"
 
@@ -215,4 +216,29 @@ func TestRequestsAndReceiptsShareTheirIDs(t *testing.T) {
 	}
 
 	l.ExpectIDs(l.Ledger.Events.AccountedFor(firstID+2), "b")
+}
+
+func TestDeliveriesCountFromAScheduledRecovery(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+	session := l.holdSlot()
+
+	expectDelivered := func(want map[string]decode.Position) {
+		t.Helper()
+
+		if got, err := l.Ledger.Queue.DeliveredSinceRecovery(l.Context(), at(299, 0)); err != nil || !maps.Equal(got, want) {
+			t.Errorf("got %v and %v, want %v", got, err, want)
+		}
+	}
+
+	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "older", Position: at(96, 0)}}})
+	l.enqueue(republish.ReasonRecover, 0, "late", "missed")
+	expectDelivered(nil)
+
+	l.expectScheduled(session, 299, copyOf("late", republish.ReasonRecover), copyOf("missed", republish.ReasonRecover))
+	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "late", Position: at(200, 0)}}})
+	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "missed", Position: at(299, 1)}}})
+
+	expectDelivered(map[string]decode.Position{"late": at(200, 0)})
 }
