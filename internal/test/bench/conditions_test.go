@@ -62,6 +62,17 @@ func BenchmarkConditions(b *testing.B) {
 	})
 }
 
+// BenchmarkCPU measures the CPU time per event, for which each run has to deliver the whole backlog.
+func BenchmarkCPU(b *testing.B) {
+	standard := standardWorkload(b)
+	bare := []program{barePlain}
+
+	runConditions(b, (*fixture).drain, []condition{
+		{name: "R3,TLS,2ms", workload: standard, replicas: 3, tls: true, roundTrip: crossZone, references: bare},
+		{name: "R1,TLS", workload: standard, tls: true, references: bare},
+	})
+}
+
 // BenchmarkLatency measures the time from commit until JetStream stores the event.
 func BenchmarkLatency(b *testing.B) {
 	conditions := []condition{

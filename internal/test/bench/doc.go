@@ -4,6 +4,9 @@
 // and Status, because the other figures depend more on the machine.
 // The benchmarks require Linux and PostgreSQL 15 or later.
 //
+// BenchmarkConditions takes rates from the first 1.5 seconds of a backlog. CPU times come only from
+// runs that deliver the whole backlog, such as those of BenchmarkCPU.
+//
 // To run one benchmark, or one of its conditions:
 //
 //	make bench-forwarder BENCH=Receipts/idle

@@ -45,39 +45,53 @@ func takeTurns[S ~string](rounds int, subjects []S, measure func(S) figures) []s
 // noLimit lets a run deliver the whole backlog.
 const noLimit time.Duration = 0
 
-// drain measures how fast a program delivers the backlog, and what each event costs.
+// drain measures how fast a program delivers the whole backlog, and what each event costs.
 func (f *fixture) drain(p program) figures {
-	return f.drainFor(p, noLimit)
-}
-
-// drainBriefly is drain with a time limit, so that one backlog suits both fast and slow conditions.
-func (f *fixture) drainBriefly(p program) figures {
-	return f.drainFor(p, 1500*time.Millisecond)
-}
-
-func (f *fixture) drainFor(p program, limit time.Duration) figures {
 	r := f.newRun(p)
 	startLSN := r.db.checkpoint(f.tb)
 	postgresBefore := r.db.cpuMicros(f.tb)
 	natsBefore := cpuMicros(f.tb, f.nats.pids...)
 
 	r.start()
-	stored, elapsed := r.waitDrained(limit)
+	stored, elapsed := r.waitDrained(noLimit)
 	events := float64(stored)
+
+	// The work is complete only once the last receipt is written.
+	if p.writesReceipts() {
+		r.db.waitConfirmed(f.tb)
+	}
 
 	result := figures{
 		drainRate:   events / elapsed.Seconds(),
 		programCPU:  cpuMicros(f.tb, r.process.PID()) / events,
 		postgresCPU: (r.db.cpuMicros(f.tb) - postgresBefore) / events,
 		natsCPU:     (cpuMicros(f.tb, f.nats.pids...) - natsBefore) / events,
+		peakMemory:  peakMiB(f.tb, r.process.PID()),
 	}
-
-	// The WAL is complete only once the last receipt is written.
-	if p.writesReceipts() && limit == noLimit {
-		r.db.waitConfirmed(f.tb)
+	if p.writesReceipts() {
 		result[walPerEvent] = r.db.walSince(f.tb, startLSN).clients / events
 	}
-	result[peakMemory] = peakMiB(f.tb, r.process.PID())
+
+	r.finish()
+	return result
+}
+
+// drainBriefly measures the drain rate for a limited time, so that one backlog suits both fast and
+// slow conditions.
+//
+// It reports no CPU times. They would charge the few events that are stored with the program's
+// startup, and with all the events that PostgreSQL has decoded ahead.
+func (f *fixture) drainBriefly(p program) figures {
+	r := f.newRun(p)
+	r.db.checkpoint(f.tb)
+
+	r.start()
+	stored, elapsed := r.waitDrained(1500 * time.Millisecond)
+
+	result := figures{
+		drainRate:  float64(stored) / elapsed.Seconds(),
+		peakMemory: peakMiB(f.tb, r.process.PID()),
+	}
 
 	r.finish()
 	return result
