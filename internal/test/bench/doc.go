@@ -1,11 +1,16 @@
 // Package bench holds the benchmarks behind make bench. They measure the built forwarder against
 // real servers, and compare it with a minimal forwarder (package bareloop). Each figure is printed
-// next to its target. A missed target fails only BenchmarkRecovery, History, Prune, Idle, Resume
-// and Status, because the other figures depend more on the machine.
+// next to its target. A missed target fails only BenchmarkRecovery, History, Prune, Idle, Resume,
+// Takeover and Status, because the other figures depend more on the machine.
 // The benchmarks require Linux and PostgreSQL 15 or later.
 //
 // BenchmarkConditions takes rates from the first 1.5 seconds of a backlog. CPU times come only from
 // runs that deliver the whole backlog, such as those of BenchmarkCPU.
+//
+// BenchmarkTakeover kills the leader with SIGKILL while 1,000 or 300,000 events are waiting. A second
+// forwarder must publish its first event within 8 seconds. The leader has either been busy, or has
+// been idle until the backlog arrived. Only in the second case does its successor search the table
+// for rows that the slot may have missed.
 //
 // To run one benchmark, or one of its conditions:
 //
