@@ -3,8 +3,7 @@
 //   - slot.go reads the slot. [Info.Health] is the one judgment of whether it is usable, and
 //     unreadable.go covers the faults that only decoding reveals. Both report an [Error].
 //   - create.go has [Draft], the one way to create it. drop.go removes it.
-//   - peek.go, backlog.go and deliverable.go look at its events without consuming them, with the help of
-//     decodingconn.go.
+//   - peek.go and backlog.go look at its events without consuming them.
 //   - activity.go and sender.go say who reads it, and what its WAL sender is doing.
 //
 // A new slot does not deliver older rows. Package reconcile, the only user of Draft, accounts for

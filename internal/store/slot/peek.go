@@ -4,15 +4,18 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"time"
 
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // Visitor receives the ID of an event, and the LSN of its commit.
@@ -143,4 +146,171 @@ func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName
 	}
 
 	return matches, nil
+}
+
+// receiveTick is the longest that a silent WAL sender delays cancellation.
+const receiveTick = 100 * time.Millisecond
+
+// ReadDeliverable calls visit with the position of each event that a possibly damaged slot can still
+// deliver. If the server cannot decode the third of five waiting transactions, those are the events
+// of the first two. The slot does not advance.
+//
+// It returns nil if the server decodes all flushed WAL, and an error that satisfies [IsUnreadable] if
+// decoding fails. The slot must not be in use, or the error has SQLSTATE object_in_use.
+//
+// Unlike [Peek], it uses a replication connection, because an SQL statement that fails returns no
+// rows.
+func ReadDeliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit func(decode.Position)) error {
+	sender, err := replication.Connect(ctx, replication.Config(conn.Target), "outbox-cdc")
+	if err != nil {
+		return err
+	}
+	defer sender.Close()
+
+	return readDeliverable(ctx, sender, conn, outbox, outbox.Slot, func(event *decode.Event) { visit(event.Position) })
+}
+
+// PeekDeliverableCopy is like [ReadDeliverable], but reads a temporary copy, so the slot may be in use. If the
+// server has no free slot, the error has SQLSTATE configuration_limit_exceeded.
+func PeekDeliverableCopy(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit Visitor) error {
+	sender, err := replication.Connect(ctx, replication.Config(conn.Target), "outbox-cdc")
+	if err != nil {
+		return err
+	}
+	defer sender.Close()
+
+	name, err := sender.CopySlot(ctx, outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	return readDeliverable(ctx, sender, conn, outbox, name, func(event *decode.Event) {
+		visit(string(event.Value(decode.FieldEventID)), event.Position.CommitLSN)
+	})
+}
+
+// readDeliverable streams the named slot over sender, and looks up relations on conn.
+func readDeliverable(
+	ctx context.Context, sender *replication.Conn, conn *pg.Conn, outbox definition.Outbox, name string, visit func(*decode.Event),
+) error {
+	stream, err := sender.Start(ctx, replication.StartOptions{Slot: name, Publication: outbox.Publication})
+	if err != nil {
+		return ClassifyStartError(outbox, err)
+	}
+	defer stream.Close()
+
+	server := stream.Server()
+
+	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
+	if err != nil {
+		return fmt.Errorf("read history of timeline %d: %w", server.Timeline, err)
+	}
+
+	decoder := newIDDecoder(ctx, conn, outbox, timelines)
+
+	for ctx.Err() == nil {
+		frame, err := stream.Receive(time.Now().Add(receiveTick))
+		if err != nil {
+			return ClassifyStreamError(outbox, err)
+		}
+
+		switch frame.Kind {
+		case replication.FrameData:
+			change, err := decoder.Decode(frame.Data)
+			if err != nil {
+				return ClassifyDecoderError(outbox, fmt.Errorf("decode WAL: %w", err))
+			}
+
+			if change.Kind == decode.ChangeEvent {
+				visit(change.Event)
+			}
+
+		case replication.FrameNotice:
+			if frame.Notice.SkipsPublication() {
+				return ClassifyStreamError(outbox, frame.Notice)
+			}
+
+		case replication.FrameKeepalive:
+			if frame.SentLSN >= server.WALEndLSN && !decoder.InTransaction() {
+				return nil
+			}
+
+		case replication.FrameNone, replication.FramePartial:
+			// Ask for a keepalive, which says how far the server has got.
+			if err := stream.SendStatus(replication.Status{ReplyRequested: true}); err != nil {
+				return err
+			}
+		}
+	}
+
+	return ctx.Err()
+}
+
+// decodingConn is a dedicated connection for decoding a replication slot, or a temporary copy of it,
+// through SQL. A temporary slot cannot live on the caller's connection, because PostgreSQL drops it
+// at any error in its session. Ending the session is also what removes the copy.
+type decodingConn struct {
+	*pg.Conn
+
+	// hasIgnoredPublication is set by the warning with which PostgreSQL 18 omits the rows of a publication
+	// that it cannot find. Earlier versions fail.
+	hasIgnoredPublication bool
+}
+
+// openDecodingConn connects to the same server as conn. The caller must release the result.
+func openDecodingConn(ctx context.Context, conn *pg.Conn) (*decodingConn, error) {
+	dc := &decodingConn{}
+
+	configure := func(connConfig *pgx.ConnConfig) error {
+		connConfig.OnNotice = dc.handleNotice
+
+		// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
+		connConfig.RuntimeParams["enable_nestloop"] = "off"
+
+		return nil
+	}
+
+	var err error
+	if dc.Conn, err = conn.Another(ctx, configure); err != nil {
+		return nil, err
+	}
+
+	return dc, nil
+}
+
+func (dc *decodingConn) handleNotice(_ *pgconn.PgConn, notice *pgconn.Notice) {
+	warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
+	if warning.SkipsPublication() {
+		dc.hasIgnoredPublication = true
+	}
+}
+
+// temporaryName returns a slot name that no other session uses.
+func (dc *decodingConn) temporaryName() string {
+	return fmt.Sprintf("outbox_cdc_%d", dc.PgConn().PID())
+}
+
+// copySQL copies slot $1 to slot $2, which is temporary if $3 is true.
+const copySQL = `SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, $3::boolean)`
+
+// copyTemporarily makes a copy of a slot that lasts as long as the session, and returns its name.
+func (dc *decodingConn) copyTemporarily(ctx context.Context, name string) (string, error) {
+	if _, err := dc.Exec(ctx, copySQL, name, dc.temporaryName(), true); err != nil {
+		return "", fmt.Errorf("copy slot %s: %w", name, err)
+	}
+
+	return dc.temporaryName(), nil
+}
+
+// decodingError classifies the error of a statement that has decoded a slot. Even if err is nil, it
+// returns an error if the server has ignored the publication, because the result is then incomplete.
+func (dc *decodingConn) decodingError(outbox definition.Outbox, err error) error {
+	if dc.hasIgnoredPublication {
+		return tooOldError(outbox, nil)
+	}
+	if err != nil {
+		return fmt.Errorf("read slot %s: %w", outbox.Slot, classifyPeekError(outbox, err))
+	}
+
+	return nil
 }
