@@ -42,7 +42,7 @@ func TestDatabaseOutageLosesNothing(t *testing.T) {
 		return writeEffect(ctx, tx, event)
 	}
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	f := newFixtureOn(t, cluster, testenv.NATS(t).URL())
 	f.publishRange(1, 20)
 	r := f.run(handler, Config{MaxAttempts: 1})

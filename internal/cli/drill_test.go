@@ -77,7 +77,7 @@ func TestObservingDrillReportsOneNumberPerOutage(t *testing.T) {
 	t.Parallel()
 
 	// No event is written while PostgreSQL is down. Afterward, a backlog grows until NATS is back too.
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	server := testenv.NATS(t)
 	env := environment{"DATABASE_URL": cluster.URL("postgres"), "NATS_URL": server.URL()}
 

@@ -10,7 +10,6 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -200,7 +199,7 @@ func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
+	cluster := testenv.CopyPostgres(t, map[string]string{"wal_level": "replica"})
 	testenv.Exec(t, cluster.URL("postgres"),
 		"CREATE ROLE rds_replication",
 		"CREATE ROLE master LOGIN CREATEROLE",

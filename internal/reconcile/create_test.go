@@ -8,7 +8,6 @@ import (
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
@@ -119,7 +118,7 @@ func TestCommitThatAwaitsAStandbyIsNotMissed(t *testing.T) {
 	)
 
 	settings := map[string]string{"synchronous_standby_names": "absent", "synchronous_commit": "local", "autovacuum": "off"}
-	f := outboxtest.New(t, outboxtest.Options{Cluster: testenv.NewPostgres(t, devstack.PostgresOptions{Settings: settings})})
+	f := outboxtest.New(t, outboxtest.Options{Cluster: testenv.CopyPostgres(t, settings)})
 	f.DropSlot()
 
 	await := func(query string) {

@@ -12,7 +12,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
@@ -340,13 +339,13 @@ func TestLostConnectionIsReportedAsAnOutage(t *testing.T) {
 func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 	testenv.Slow(t)
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
+	server := testenv.CopyPostgres(t, map[string]string{
 		"max_replication_slots":     "2",
 		"max_wal_senders":           "1",
 		"synchronous_standby_names": "*",
 		"synchronous_commit":        "off",
 		"max_slot_wal_keep_size":    "64MB",
-	}})
+	})
 	o := setuptest.Empty(t, server)
 	o.MustSetup()
 
@@ -384,7 +383,7 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 func TestCheckFindsTheWrongWALLevel(t *testing.T) {
 	testenv.Slow(t)
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
+	server := testenv.CopyPostgres(t, map[string]string{"wal_level": "replica"})
 
 	findings := checkAll(t, setuptest.Empty(t, server), unreachableNATS)
 

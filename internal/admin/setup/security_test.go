@@ -7,7 +7,6 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -20,7 +19,7 @@ import (
 func newServerWithRoles(t *testing.T) *testenv.Cluster {
 	t.Helper()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.CopyPostgres(t, nil)
 	testenv.Exec(t, server.URL("postgres"),
 		"CREATE ROLE app LOGIN",
 		"CREATE ROLE forwarder LOGIN REPLICATION IN ROLE app",

@@ -12,7 +12,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -79,7 +78,7 @@ func TestSetupAcceptsKeywordsAsNames(t *testing.T) {
 func TestFirstSetupSaysHowManySlotsItNeeds(t *testing.T) {
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"max_replication_slots": "1"}})
+	server := testenv.CopyPostgres(t, map[string]string{"max_replication_slots": "1"})
 
 	failure := fault.Classify(setuptest.Empty(t, server).Setup())
 	if failure.Code != fault.CodeServerSlots || !strings.Contains(failure.What, "two free") {

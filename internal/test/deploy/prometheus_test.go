@@ -26,7 +26,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/inbox"
 	"github.com/outbox-cdc/outbox-cdc/inbox/inboxprom"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -96,7 +95,7 @@ func startForwarder(t *testing.T) forwarder {
 	t.Helper()
 
 	// Without a limit, a slot has no headroom.
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"max_slot_wal_keep_size": "512MB"}})
+	server := testenv.CopyPostgres(t, map[string]string{"max_slot_wal_keep_size": "512MB"})
 
 	f := forwarder{address: freeAddress(t), databaseURL: server.NewDatabase(t), natsURL: testenv.NATS(t).URL(), postgres: server}
 	f.Program = testenv.Run(t, testenv.Binary(t), "start", "--setup",

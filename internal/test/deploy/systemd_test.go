@@ -10,7 +10,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -54,7 +53,7 @@ func TestDocumentedStepsStartTheUnitsCommand(t *testing.T) {
 	t.Parallel()
 
 	// These are the steps that the text leaves to the reader: the role, and the configuration file.
-	adminURL := testenv.NewPostgres(t, devstack.PostgresOptions{}).NewDatabase(t)
+	adminURL := testenv.CopyPostgres(t, nil).NewDatabase(t)
 	testenv.Exec(t, adminURL, "CREATE ROLE outbox_cdc LOGIN REPLICATION PASSWORD 'secret'")
 
 	config := writeTempFile(t, "config.yaml", fmt.Sprintf("database-url: %s\nnats-url: %s\nhttp: %s\n",

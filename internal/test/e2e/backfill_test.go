@@ -6,7 +6,6 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -146,7 +145,7 @@ func TestBackfillSurvivesWritersAndKills(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.CopyPostgres(t, nil)
 
 	t.Run("killed at each step", func(t *testing.T) {
 		o := newOutboxWithHistory(t, server)

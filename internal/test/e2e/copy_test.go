@@ -15,7 +15,7 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
 	data := cluster.DataDir()
 	o.insert("before", 5)

@@ -8,7 +8,6 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
@@ -244,7 +243,7 @@ func TestPlantedSchemaRunsNoCode(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.CopyPostgres(t, nil)
 	testenv.Exec(t, server.URL("postgres"), "CREATE ROLE planter LOGIN REPLICATION")
 
 	// The effect of nextval survives a rollback.

@@ -129,7 +129,7 @@ var faults = slices.Concat(forwarderFaults, serverFaults)
 func newSystem(t *testing.T) *system {
 	t.Helper()
 
-	s := &system{cluster: testenv.NewPostgres(t, devstack.PostgresOptions{}), server: testenv.NATS(t)}
+	s := &system{cluster: testenv.CopyPostgres(t, nil), server: testenv.NATS(t)}
 	s.outbox = newOutboxOn(t, s.cluster, s.server.URL())
 
 	for i := range s.nodes {

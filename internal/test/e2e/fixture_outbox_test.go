@@ -4,7 +4,6 @@ import (
 	"os"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -66,7 +65,7 @@ func newOutboxOn(tb testing.TB, cluster *testenv.Cluster, natsURL string, option
 func newDocumentedOutbox(t *testing.T) *outbox {
 	t.Helper()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.CopyPostgres(t, nil)
 	return newOutboxOn(t, server, testenv.NATS(t).URL(), asDocumented)
 }
 

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -64,7 +63,7 @@ func TestProductionURLsVerifyBothCertificates(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	p := newProductionServers(t, cluster)
 	p.install()
 

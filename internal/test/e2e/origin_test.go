@@ -40,7 +40,7 @@ func TestWrongDatabaseNeverGetsASlot(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 
-			original := testenv.NewPostgres(t, devstack.PostgresOptions{})
+			original := testenv.CopyPostgres(t, nil)
 			o := newOutboxOn(t, original, testenv.SharedNATS(t))
 			o.deliverAndStop("copied", 3)
 
@@ -103,7 +103,7 @@ func TestRestoredDatabaseDeliversReissuedIDs(t *testing.T) {
 		"base backup": {
 			reason: "older copy",
 			backUp: func(o *outbox, original *testenv.Cluster) func() string {
-				restored := testenv.NewPostgres(o.tb, devstack.PostgresOptions{})
+				restored := testenv.CopyPostgres(o.tb, nil)
 				baseBackup(o.tb, original, restored)
 
 				return func() string {
@@ -117,7 +117,7 @@ func TestRestoredDatabaseDeliversReissuedIDs(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 
-			original := testenv.NewPostgres(t, devstack.PostgresOptions{})
+			original := testenv.CopyPostgres(t, nil)
 			o := newOutboxOn(t, original, testenv.SharedNATS(t), withTable(createSerialTableSQL))
 			o.deliverAndStop("kept", 3)
 

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -31,10 +30,10 @@ func (f *forwarder) waitHistory(n int) {
 }
 
 // newOrderService returns an outbox on servers of its own, with names that suit a screenshot.
-func newOrderService(t *testing.T, opts devstack.PostgresOptions) *outbox {
+func newOrderService(t *testing.T, settings map[string]string) *outbox {
 	t.Helper()
 
-	server := testenv.NewPostgres(t, opts)
+	server := testenv.CopyPostgres(t, settings)
 	testenv.Exec(t, server.URL("postgres"), "CREATE DATABASE shop")
 
 	return newOutboxOn(t, server, testenv.NATS(t).URL(), func(o *outbox) {
@@ -54,7 +53,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	)
 
 	// Counting the backlog has a time limit, which the WAL of other tests on a shared server would use up.
-	o := newOrderService(t, devstack.PostgresOptions{})
+	o := newOrderService(t, nil)
 	f := o.startStreaming()
 
 	// Only the standby forwarder connects through these proxies.
@@ -151,7 +150,7 @@ func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	o := newOrderService(t, devstack.PostgresOptions{})
+	o := newOrderService(t, nil)
 	f := o.startStreaming("--recover=false")
 
 	o.updateStream(rejectAfter(40))
@@ -172,7 +171,7 @@ func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	o := newOrderService(t, devstack.PostgresOptions{Settings: map[string]string{"max_slot_wal_keep_size": "1MB"}})
+	o := newOrderService(t, map[string]string{"max_slot_wal_keep_size": "1MB"})
 	f := o.startStreaming("--recover=false")
 
 	// The open transaction keeps the slot from releasing WAL.

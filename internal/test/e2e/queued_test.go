@@ -5,7 +5,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -18,11 +17,11 @@ func TestRecoveryFitsTheWALLimitThatLostTheSlot(t *testing.T) {
 		maxWALBytesPerEvent = 150
 	)
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
+	server := testenv.CopyPostgres(t, map[string]string{
 		"max_slot_wal_keep_size": "16MB",
 		"max_wal_size":           "32MB",
 		"min_wal_size":           "32MB",
-	}})
+	})
 
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	o.insertPaddedTx("backlog", events, 700)

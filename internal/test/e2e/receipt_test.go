@@ -5,7 +5,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -31,7 +30,7 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 			t.Parallel()
 
 			// On the shared server, the open transaction would block other tests from creating slots.
-			o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+			o := newOutboxOn(t, testenv.CopyPostgres(t, nil), testenv.SharedNATS(t))
 			f := o.startStreaming()
 			o.insert("before", 3)
 			o.deliverAll()

@@ -11,7 +11,6 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -142,7 +141,7 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	o.insert("a", 3)
 

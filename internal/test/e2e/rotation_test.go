@@ -5,7 +5,6 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -13,7 +12,7 @@ func TestRotatedPasswordIsReadFromThePasswordFile(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
 	o.exec("CREATE ROLE fwd LOGIN SUPERUSER PASSWORD 'first'")
 	requireLogin(t, cluster, "host all fwd all scram-sha-256")

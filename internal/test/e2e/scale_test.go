@@ -96,7 +96,7 @@ func TestRestartReportsAReattachedPartition(t *testing.T) {
 		CREATE TABLE old PARTITION OF outbox FOR VALUES FROM (1) TO (101);
 		CREATE TABLE rest PARTITION OF outbox DEFAULT`
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	server := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, server, testenv.SharedNATS(t), withTable(createTableSQL))
 	o.updateStream(shortWindow)
 	o.deliverAndStop("old", 100)

@@ -9,7 +9,6 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -44,7 +43,7 @@ func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
 	t.Parallel()
 
 	// Both servers use the same certificate files.
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	caFile := filepath.Join(t.TempDir(), "ca.pem")
 	write(t, caFile, installCertificate(t, cluster))
 
@@ -129,7 +128,7 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	server := testenv.NATS(t, natsUsers(fmt.Sprintf("{user: fwd, password: %q}", natsSecret)))
 	o := newOutboxOn(t, cluster, testenv.WithUser(t, server.URL(), "admin", "admin"))
 	o.exec("CREATE ROLE fwd LOGIN SUPERUSER PASSWORD '" + pgSecret + "'")
@@ -230,7 +229,7 @@ func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
 
 	p := o.run("setup", "--dry-run")

@@ -4,7 +4,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -12,7 +11,7 @@ func TestDefaultOutboxNeverDependsOnTheOthers(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	o := newUninstalledOutbox(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
+	o := newUninstalledOutbox(t, testenv.CopyPostgres(t, nil))
 
 	refunds := *o
 	refunds.slot = "refunds"

@@ -210,7 +210,7 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	t.Parallel()
 
 	admin := &outbox{tb: t, natsURL: testenv.SharedNATS(t)}
-	admin.databaseURL = testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
+	admin.databaseURL = testenv.CopyPostgres(t, nil).URL("postgres")
 	admin.bypassProxies()
 	admin.exec("CREATE ROLE a LOGIN REPLICATION", "CREATE ROLE b LOGIN REPLICATION", "GRANT CREATE ON DATABASE postgres TO a, b")
 

@@ -12,7 +12,6 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/inbox"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -190,7 +189,7 @@ func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	t.Parallel()
 
 	settings := map[string]string{"synchronous_commit": "off", "wal_writer_delay": "3s"}
-	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{Settings: settings}), testenv.SharedNATS(t))
+	o := newOutboxOn(t, testenv.CopyPostgres(t, settings), testenv.SharedNATS(t))
 
 	// Only the first commit wakes a WAL writer that has been idle.
 	o.insert("other", 1)

@@ -16,7 +16,6 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -76,7 +75,7 @@ func newChain(t *testing.T) *chain {
 
 	c := &chain{
 		system: &system{
-			cluster: testenv.NewPostgres(t, devstack.PostgresOptions{Settings: settings}),
+			cluster: testenv.CopyPostgres(t, settings),
 			server:  testenv.NATS(t, fmt.Sprintf("http: %q", monitorAddress)),
 		},
 		monitorURL: "http://" + monitorAddress,

@@ -123,7 +123,7 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
 
 	// If the forwarder waits for this timeout, the server does not stop within the deadline of stopServer.
@@ -165,7 +165,7 @@ func TestOnlyThePrimarysShutdownEndsTheSession(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	cluster := testenv.CopyPostgres(t, nil)
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
 
 	// The first host refuses the forwarder with an error of its own.

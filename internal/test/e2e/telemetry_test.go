@@ -186,7 +186,7 @@ func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {
 		natsReconnects     = `outbox_cdc_reconnects_total{side="nats"}`
 	)
 
-	postgres := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	postgres := testenv.CopyPostgres(t, nil)
 	nats := testenv.NATS(t)
 	o := newOutboxOn(t, postgres, nats.URL())
 	forwarders := []*forwarder{o.startStreaming(), o.startStandby()}

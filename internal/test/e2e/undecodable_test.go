@@ -176,9 +176,9 @@ func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	opts := devstack.PostgresOptions{Settings: map[string]string{"wal_keep_size": "128MB", "wal_retrieve_retry_interval": "100ms"}}
-	first := testenv.NewPostgres(t, opts)
-	second := testenv.NewPostgres(t, opts)
+	settings := map[string]string{"wal_keep_size": "128MB", "wal_retrieve_retry_interval": "100ms"}
+	first := testenv.CopyPostgres(t, settings)
+	second := testenv.CopyPostgres(t, settings)
 
 	o := newOutboxOn(t, first, testenv.SharedNATS(t))
 	o.deliverAndStop("a", 3)

@@ -15,7 +15,6 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -70,7 +69,7 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	)
 
 	server := testenv.NATS(t)
-	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), server.URL())
+	o := newOutboxOn(t, testenv.CopyPostgres(t, nil), server.URL())
 	postgres, nats := o.useProxies()
 
 	// At this rate, the backlog outlasts the deadline of a step.
@@ -177,7 +176,7 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 	t.Run("frozen WAL sender", func(t *testing.T) {
 		t.Parallel()
 
-		o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+		o := newOutboxOn(t, testenv.CopyPostgres(t, nil), testenv.SharedNATS(t))
 		f := o.startStreaming()
 		o.waitConfirmed()
 
@@ -201,7 +200,7 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 			FROM pg_stat_activity
 			WHERE backend_type = 'client backend' AND datname = $1`
 
-		server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+		server := testenv.CopyPostgres(t, nil)
 		o := newOutboxOn(t, server, testenv.SharedNATS(t))
 		database := o.value("SELECT current_database()")
 
@@ -222,7 +221,7 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 	t.Run("queued rows are locked", func(t *testing.T) {
 		t.Parallel()
 
-		o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+		o := newOutboxOn(t, testenv.CopyPostgres(t, nil), testenv.SharedNATS(t))
 		o.deliverAndStop("a", 3)
 		o.succeed("replay", "--aggregate", "order/a")
 
@@ -247,7 +246,7 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 
 	// Analyzing a catalog invalidates pg_internal.init. A new connection then opens every catalog to rebuild that
 	// file, and would wait for the lock too: PostgreSQL would really be unreachable.
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"autovacuum": "off"}})
+	server := testenv.CopyPostgres(t, map[string]string{"autovacuum": "off"})
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	f := o.startStreaming()
 	o.waitConfirmed()
@@ -304,10 +303,10 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 			END LOOP;
 		END $$`
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
+	server := testenv.CopyPostgres(t, map[string]string{
 		"max_locks_per_transaction": "1024",
 		"logical_decoding_work_mem": "64kB",
-	}})
+	})
 	decoding := regexp.MustCompile(`(?s)Catching up: [\d.]+ \w*B of WAL is left.*PostgreSQL is decoding`)
 
 	// The WAL sender may finish before the forwarder's first observation. The next backlog is then larger.

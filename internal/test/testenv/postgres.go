@@ -27,7 +27,7 @@ const BinDirEnv = "OUTBOX_CDC_TEST_PG_BINDIR"
 type Cluster struct{ *devstack.Postgres }
 
 // Postgres returns the server shared by the package's tests. Use UniqueName for slot and role
-// names. A test that stops or reconfigures the server must use NewPostgres instead.
+// names. A test that stops or reconfigures the server must use CopyPostgres instead.
 func Postgres(tb testing.TB) *Cluster {
 	tb.Helper()
 
@@ -69,7 +69,8 @@ func copyNewCluster(tb testing.TB, dir string) string {
 	return dir
 }
 
-// NewPostgres starts a dedicated server for the test, with a system identifier of its own.
+// NewPostgres starts a dedicated server for the test, with a system identifier of its own. It runs initdb, so use
+// CopyPostgres unless the test needs two different clusters, other binaries, or a directory of its own.
 func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	tb.Helper()
 
@@ -87,7 +88,7 @@ func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	return c
 }
 
-// CopyPostgres is like NewPostgres, but faster. The server has the system identifier of the shared one.
+// CopyPostgres starts a dedicated server for the test. The server has the system identifier of the shared one.
 func CopyPostgres(tb testing.TB, settings map[string]string) *Cluster {
 	tb.Helper()
 
