@@ -35,7 +35,7 @@ GORELEASER  := $(or $(if $(wildcard $(DEPLOY_TOOLS_STAMP)),$(DEPLOY_TOOLS)/bin/g
 FUZZTIME ?= 10m
 SOAK     ?= 10
 SOAK_DURATION ?= 30m
-SOAK_SEED ?= 0
+SOAK_SEED ?=
 FIRST_SEED ?= $$RANDOM$$RANDOM
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
@@ -190,7 +190,7 @@ soak: ## run the fault-injection tests with SOAK=10 times as many rounds
 .PHONY: soak-chain
 soak-chain: ## look for losses and leaks from producer to consumer, for SOAK_DURATION=30m; repeat with SOAK_SEED=n
 	@.ci/need
-	@go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION) -soak-seed $(SOAK_SEED)
+	@OUTBOX_CDC_TEST_SEED=$(SOAK_SEED) go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION)
 
 # The seeds mostly wait for timeouts, so several run on each processor.
 .PHONY: soak-operations

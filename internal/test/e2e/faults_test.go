@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"math/rand/v2"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -20,9 +19,10 @@ func TestNoFaultLosesDuplicatesOrReordersEvents(t *testing.T) {
 		s.inject(l, f)
 	}
 
+	random := testenv.Random(t)
 	for range 2 * testenv.SoakFactor(t) {
-		forwarderFault := forwarderFaults[rand.IntN(len(forwarderFaults))]
-		serverFault := serverFaults[rand.IntN(len(serverFaults))]
+		forwarderFault := forwarderFaults[random.IntN(len(forwarderFaults))]
+		serverFault := serverFaults[random.IntN(len(serverFaults))]
 		s.inject(l, forwarderFault, serverFault)
 	}
 

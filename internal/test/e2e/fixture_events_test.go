@@ -3,7 +3,6 @@ package e2e
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -129,7 +128,8 @@ func (o *outbox) startLoad(writers int) *load {
 	}
 
 	for w := range writers {
-		l.group.Go(func() { l.write(ctx, fmt.Sprintf("w%d", w)) })
+		random := testenv.Random(o.tb)
+		l.group.Go(func() { l.write(ctx, random, fmt.Sprintf("w%d", w)) })
 	}
 
 	o.tb.Cleanup(l.end)
@@ -155,11 +155,11 @@ func (l *load) waitWritten(n int64) {
 	})
 }
 
-func (l *load) write(ctx context.Context, aggregate string) {
+func (l *load) write(ctx context.Context, random testenv.Generator, aggregate string) {
 	for ctx.Err() == nil {
 		conn, err := pgx.Connect(ctx, l.outbox.databaseURL)
 		if err == nil {
-			err = l.session(ctx, conn, aggregate)
+			err = l.session(ctx, random, conn, aggregate)
 			_ = conn.Close(context.WithoutCancel(ctx))
 		}
 		if err != nil {
@@ -180,25 +180,25 @@ const loadTransactionSQL = `
 	%s`
 
 // session writes transactions on one connection until it fails or ctx is canceled.
-func (l *load) session(ctx context.Context, conn *pgx.Conn, aggregate string) error {
+func (l *load) session(ctx context.Context, random testenv.Generator, conn *pgx.Conn, aggregate string) error {
 	var version int64
 	if err := conn.QueryRow(ctx, fmt.Sprintf(lastVersionSQL, l.outbox.table), aggregate).Scan(&version); err != nil {
 		return err
 	}
 
 	for ctx.Err() == nil {
-		events := int64(1 + rand.IntN(5))
-		if rand.IntN(10) == 0 {
-			events = int64(1 + rand.IntN(l.burst))
+		events := int64(1 + random.IntN(5))
+		if random.IntN(10) == 0 {
+			events = int64(1 + random.IntN(l.burst))
 		}
 
 		end := "COMMIT"
-		if rand.IntN(8) == 0 {
+		if random.IntN(8) == 0 {
 			end = "ROLLBACK"
 		}
 
 		// A canceled statement could still commit after the test has read the table.
-		sql := fmt.Sprintf(loadTransactionSQL, l.outbox.table, aggregate, version, rand.IntN(400), events, end)
+		sql := fmt.Sprintf(loadTransactionSQL, l.outbox.table, aggregate, version, random.IntN(400), events, end)
 		results, err := conn.PgConn().Exec(context.WithoutCancel(ctx), sql).ReadAll()
 		if err != nil {
 			return err
@@ -209,7 +209,7 @@ func (l *load) session(ctx context.Context, conn *pgx.Conn, aggregate string) er
 			l.written.Add(events)
 		}
 
-		pause(ctx, rand.N(100*time.Millisecond))
+		pause(ctx, random.Duration(100*time.Millisecond))
 	}
 	return nil
 }

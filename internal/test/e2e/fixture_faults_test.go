@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"errors"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"syscall"
@@ -172,7 +171,9 @@ func (s *system) leader() (leader *node) {
 func (s *system) inject(l *load, faults ...fault) {
 	s.tb.Helper()
 
-	l.waitWritten(1 + rand.Int64N(300))
+	random := testenv.Random(s.tb)
+
+	l.waitWritten(1 + random.Int64N(300))
 	began := time.Now()
 	leader := s.leader()
 
@@ -180,7 +181,7 @@ func (s *system) inject(l *load, faults ...fault) {
 	for _, f := range faults {
 		names = append(names, f.name)
 		f.begin(s, leader)
-		pause(s.tb.Context(), rand.N(300*time.Millisecond))
+		pause(s.tb.Context(), random.Duration(300*time.Millisecond))
 	}
 	if len(faults) == 1 && faults[0].takeover {
 		s.waitConfirmed()

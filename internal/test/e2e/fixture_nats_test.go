@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -166,6 +165,7 @@ func (o *outbox) startForeignWriter() {
 		o.tb.Fatal(err)
 	}
 
+	random := testenv.Random(o.tb)
 	done := make(chan struct{})
 	ctx := o.tb.Context()
 	go func() {
@@ -173,7 +173,7 @@ func (o *outbox) startForeignWriter() {
 		for n := 0; ctx.Err() == nil; n++ {
 			// No assertion depends on these messages being stored.
 			_, _ = js.PublishAsync(fmt.Sprintf("%s.foreign.%d", o.stream, n%10), []byte("not ours"))
-			pause(ctx, rand.N(5*time.Millisecond))
+			pause(ctx, random.Duration(5*time.Millisecond))
 		}
 	}()
 	o.tb.Cleanup(func() { <-done })
@@ -275,17 +275,18 @@ func (c *natsCluster) leader() (leader *testenv.NATSServer) {
 func (c *natsCluster) changeLeadersDuringBursts() {
 	c.tb.Helper()
 
+	random := testenv.Random(c.tb)
 	nc := testenv.ConnectNATS(c.tb, c.natsURL)
 	for round := range 3 * testenv.SoakFactor(c.tb) {
 		c.insertTx(fmt.Sprint("burst", round), 5000)
-		pause(c.tb.Context(), rand.N(60*time.Millisecond))
+		pause(c.tb.Context(), random.Duration(60*time.Millisecond))
 
 		switch round % 3 {
 		case 0:
 			for range 3 {
 				// The request fails if there is currently no leader.
 				_, _ = nc.Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.stream, nil, 2*time.Second)
-				pause(c.tb.Context(), rand.N(120*time.Millisecond))
+				pause(c.tb.Context(), random.Duration(120*time.Millisecond))
 			}
 		case 1:
 			leader := c.leader()
@@ -295,7 +296,7 @@ func (c *natsCluster) changeLeadersDuringBursts() {
 		case 2:
 			leader := c.leader()
 			leader.Signal(syscall.SIGSTOP)
-			pause(c.tb.Context(), rand.N(6*time.Second))
+			pause(c.tb.Context(), random.Duration(6*time.Second))
 			leader.Signal(syscall.SIGCONT)
 		}
 

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"strconv"
@@ -55,13 +54,14 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 	writers := o.startLoad(2)
 	o.waitStored(1)
 
+	random := testenv.Random(o.tb)
 	for round := range failures {
 		snapshot := testenv.SnapshotStores(o.tb, servers...)
 
 		// Every failure destroys events that the slot has passed and cannot deliver again.
-		o.insertTx(fmt.Sprint("lost", round), 1+rand.IntN(500))
+		o.insertTx(fmt.Sprint("lost", round), 1+random.IntN(500))
 		o.waitConfirmed()
-		writers.waitWritten(rand.Int64N(50))
+		writers.waitWritten(random.Int64N(50))
 
 		powerFailure := snapshot.PowerFailure
 		if len(servers) == 1 {
@@ -78,7 +78,7 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 		case 2: // It is killed around the time it restores the stream.
 			powerFailure()
 			f.waitLog("the stream has lost its newest messages")
-			pause(o.tb.Context(), rand.N(50*time.Millisecond))
+			pause(o.tb.Context(), random.Duration(50*time.Millisecond))
 			f.Kill()
 			f = o.start("--ack-timeout", "2s")
 		}
@@ -87,7 +87,7 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 		if round%3 != 2 {
 			f.waitLog("the stream has lost its newest messages")
 		}
-		pause(o.tb.Context(), rand.N(300*time.Millisecond))
+		pause(o.tb.Context(), random.Duration(300*time.Millisecond))
 
 		// Unless a snapshot sometimes follows a complete restoration, each round has to restore
 		// more events than the last, until one exceeds its timeout.
@@ -112,7 +112,7 @@ func (o *outbox) randomPowerFailure(snapshot *testenv.StoreSnapshot) func() {
 		"messages and the index": func() { snapshot.CutMessages(testenv.NoIndex) },
 	}
 
-	loss := slices.Collect(maps.Keys(failures))[rand.IntN(len(failures))]
+	loss := slices.Sorted(maps.Keys(failures))[testenv.Random(o.tb).IntN(len(failures))]
 	o.tb.Logf("the next power failure affects %s", loss)
 
 	return failures[loss]

@@ -3,7 +3,6 @@ package e2e
 import (
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -79,14 +78,15 @@ func killRecoverUnderLoad(t *testing.T, recoverFlag string) {
 	// Kills are spread over the duration of a run, which is estimated from the previous one.
 	runTime := time.Second
 
+	random := testenv.Random(t)
 	for kills := 0; kills < 5*testenv.SoakFactor(t); {
-		writers.waitWritten(rand.Int64N(1000))
+		writers.waitWritten(random.Int64N(1000))
 		o.dropSlot()
 
 		victim := o.run("recover")
 		select {
 		case <-victim.Done():
-		case <-time.After(rand.N(runTime)):
+		case <-time.After(random.Duration(runTime)):
 			victim.Kill()
 			kills++
 		}

@@ -5,7 +5,6 @@ package e2e
 import (
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"regexp"
 	"slices"
 	"syscall"
@@ -15,10 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-var (
-	soakDuration = flag.Duration("soak-duration", 30*time.Minute, "how long the soak test injects faults")
-	soakSeed     = flag.Uint64("soak-seed", 0, "seed for the sequence of faults; random by default")
-)
+var soakDuration = flag.Duration("soak-duration", 30*time.Minute, "how long the soak test injects faults")
 
 const (
 	// soakRetention is far longer than maxRollback, so a power failure never hits a pruned row.
@@ -36,17 +32,13 @@ const (
 )
 
 func TestSoakLosesRepeatsAndLeaksNothing(t *testing.T) {
-	seed := *soakSeed
-	if seed == 0 {
-		seed = rand.Uint64()
-	}
-	t.Logf("seed %d, duration %s", seed, *soakDuration)
+	t.Logf("duration %s", *soakDuration)
 
 	t.Run("all faults", func(t *testing.T) {
 		t.Parallel()
 
 		c := newChain(t)
-		c.soak(seed, slices.Concat(c.forwarders.faults(), c.consumers.faults()), c.systemFaults())
+		c.soak(slices.Concat(c.forwarders.faults(), c.consumers.faults()), c.systemFaults())
 	})
 
 	// Most other faults end the leader's session, and would free whatever has accumulated in it.
@@ -54,22 +46,22 @@ func TestSoakLosesRepeatsAndLeaksNothing(t *testing.T) {
 		t.Parallel()
 
 		c := newChain(t)
-		c.soak(seed, c.consumers.faults(), nil)
+		c.soak(c.consumers.faults(), nil)
 	})
 }
 
 // soak injects faults under load, and then checks the events and the resource usage. Each round has
 // a process fault, and about every second one a system fault as well.
-func (c *chain) soak(seed uint64, processFaults, systemFaults []chainFault) {
+func (c *chain) soak(processFaults, systemFaults []chainFault) {
 	stopProducers := c.startProducers()
 	c.waitFlowing()
 
-	random := rand.New(rand.NewPCG(seed, 0))
+	random := testenv.Random(c.tb)
 	processDeck := &deck{random: random, faults: processFaults}
 	systemDeck := &deck{random: random, faults: systemFaults}
 
 	// These have a source of their own, so that a seed's other faults do not depend on them.
-	extraRandom := rand.New(rand.NewPCG(seed, 1))
+	extraRandom := testenv.Random(c.tb)
 
 	usage := newUsage(c, *soakDuration)
 	for usage.elapsed() < *soakDuration {
@@ -77,7 +69,7 @@ func (c *chain) soak(seed uint64, processFaults, systemFaults []chainFault) {
 		if len(systemFaults) > 0 && random.IntN(2) == 0 {
 			round = append(round, systemDeck.draw())
 		}
-		duration := time.Duration(random.Int64N(int64(maxFaultDuration)))
+		duration := random.Duration(maxFaultDuration)
 
 		c.tb.Logf("%s: %v for %s", usage.elapsed().Round(time.Second), round, duration.Round(time.Millisecond))
 		c.survive(round, duration)
@@ -134,7 +126,7 @@ func (f chainFault) endsProcess() bool {
 
 // deck deals faults in random order, each of them once before any is repeated.
 type deck struct {
-	random    *rand.Rand
+	random    testenv.Generator
 	faults    []chainFault
 	remaining []int
 }

@@ -5,7 +5,6 @@ package e2e
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -137,7 +136,8 @@ func (c *chain) startProducers() (stop func()) {
 
 	var running sync.WaitGroup
 	for id := range producers {
-		running.Go(func() { produce(ctx, pool, id) })
+		random := testenv.Random(c.tb)
+		running.Go(func() { produce(ctx, random, pool, id) })
 	}
 
 	stop = func() {
@@ -157,34 +157,34 @@ type producedEvent struct {
 }
 
 // produce writes to ten aggregates of its own until ctx is canceled. Their versions only increase.
-func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
+func produce(ctx context.Context, random testenv.Generator, pool *pgxpool.Pool, id int) {
 	var version int64
 
 	// The size of the tables follows the rate, so a slow transaction must not delay the schedule.
 	nextAt := time.Now()
 
 	for ctx.Err() == nil {
-		events := make([]producedEvent, 1+rand.IntN(5))
+		events := make([]producedEvent, 1+random.IntN(5))
 		for i := range events {
 			version++
 			events[i] = producedEvent{
-				aggregateID: fmt.Sprintf("%d-%d", id, rand.IntN(10)),
+				aggregateID: fmt.Sprintf("%d-%d", id, random.IntN(10)),
 				version:     version,
-				payload:     strings.Repeat("x", rand.IntN(400)),
+				payload:     strings.Repeat("x", random.IntN(400)),
 			}
 		}
 
 		// Faults make transactions fail, and the table produced shows which have committed. A
 		// canceled one could still commit after the test has read that table.
-		_ = appendEvents(context.WithoutCancel(ctx), pool, events)
+		_ = appendEvents(context.WithoutCancel(ctx), random, pool, events)
 
-		nextAt = nextAt.Add(rand.N(100 * time.Millisecond))
+		nextAt = nextAt.Add(random.Duration(100 * time.Millisecond))
 		pause(ctx, time.Until(nextAt))
 	}
 }
 
 // appendEvents appends and records events in one transaction, which it sometimes rolls back.
-func appendEvents(ctx context.Context, pool *pgxpool.Pool, events []producedEvent) error {
+func appendEvents(ctx context.Context, random testenv.Generator, pool *pgxpool.Pool, events []producedEvent) error {
 	const appendSQL = `
 		INSERT INTO produced (event_id, aggregate_id, version)
 		VALUES (outbox_append('order', $1, 'changed', to_jsonb($3::text), aggregate_version => $2), $1, $2)`
@@ -196,7 +196,7 @@ func appendEvents(ctx context.Context, pool *pgxpool.Pool, events []producedEven
 			}
 		}
 
-		if rand.IntN(8) == 0 {
+		if random.IntN(8) == 0 {
 			return tx.Rollback(ctx)
 		}
 
