@@ -27,12 +27,17 @@ type synchronous struct {
 
 func newSynchronous(t *testing.T, standbyNames ...string) *synchronous {
 	t.Helper()
+	return newSynchronousOn(t, testenv.SharedNATS(t), standbyNames...)
+}
+
+func newSynchronousOn(t *testing.T, natsURL string, standbyNames ...string) *synchronous {
+	t.Helper()
 
 	// Autovacuum commits too, and would be counted among the waiting sessions.
 	settings := map[string]string{"synchronous_commit": "on", "autovacuum": "off", "wal_keep_size": "128MB"}
 
 	s := &synchronous{primary: testenv.CopyPostgres(t, settings), standbys: map[string]*testenv.Cluster{}}
-	s.outbox = newOutboxOn(t, s.primary, testenv.SharedNATS(t))
+	s.outbox = newOutboxOn(t, s.primary, natsURL)
 	s.exec("ALTER ROLE CURRENT_USER SET synchronous_commit = local",
 		"CREATE TABLE payment (cents int)",
 		"CREATE ROLE outbox_cdc LOGIN REPLICATION PASSWORD 'secret' IN ROLE pg_read_all_stats",
