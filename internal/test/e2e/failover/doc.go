@@ -1,0 +1,3 @@
+// Package failover tests changes of the leading forwarder and of the PostgreSQL server: takeovers,
+// promotions, synchronous replication, restores and upgrades.
+package failover

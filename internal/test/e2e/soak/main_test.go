@@ -1,0 +1,12 @@
+//go:build soak
+
+package soak
+
+import (
+	"os"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
