@@ -11,6 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// This file backs up and restores the stream.
+
 // backupResponse has the fields of the responses to STREAM.SNAPSHOT and STREAM.RESTORE.
 type backupResponse struct {
 	Error          *jetstream.APIError

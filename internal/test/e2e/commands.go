@@ -47,6 +47,7 @@ func (o *Outbox) Run(args ...string) *testenv.Program {
 	return testenv.RunCommand(o.TB, testenv.Command{Path: testenv.Binary(o.TB), Args: args, Env: o.Env})
 }
 
+// Succeed runs a command that must exit with 0.
 func (o *Outbox) Succeed(args ...string) {
 	o.TB.Helper()
 	o.Run(args...).WaitExit(0, testenv.Timeout)
@@ -123,6 +124,7 @@ func ExpectError(tb testing.TB, p *testenv.Program, code int, message, hint stri
 	}
 }
 
+// ExpectContains checks that text contains each of the strings.
 func ExpectContains(tb testing.TB, text string, wanted ...string) {
 	tb.Helper()
 
@@ -142,6 +144,7 @@ var (
 		`events lost|queued the undelivered rows|slot replaced)"`)
 )
 
+// ExpectNoOutput checks that no line that a program has printed so far matches the pattern.
 func ExpectNoOutput(tb testing.TB, p *testenv.Program, unwanted *regexp.Regexp) {
 	tb.Helper()
 
@@ -152,6 +155,7 @@ func ExpectNoOutput(tb testing.TB, p *testenv.Program, unwanted *regexp.Regexp) 
 	}
 }
 
+// Submatch returns the first group of the pattern's first match, or "" if there is no match.
 func Submatch(pattern *regexp.Regexp, text string) string {
 	if match := pattern.FindStringSubmatch(text); match != nil {
 		return match[1]
@@ -261,6 +265,7 @@ func (o *Outbox) Prune(code int, flags ...string) Pruned {
 	return DocumentOf[Pruned](o, code, append([]string{"prune", "--retention", "1ms"}, flags...)...)
 }
 
+// ExpectPrune runs Prune, which must succeed, and checks its report.
 func (o *Outbox) ExpectPrune(want Pruned, flags ...string) {
 	o.TB.Helper()
 

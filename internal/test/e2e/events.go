@@ -69,6 +69,7 @@ func (o *Outbox) InsertEvent(aggregate, payload string, topic ...string) string 
 	return o.Value(fmt.Sprintf(insertSQL, o.Table), aggregate, strings.Join(topic, ""), payload)
 }
 
+// These are values of the event that Golden inserts.
 const (
 	GoldenID    = "0195f2b0-1111-7000-8000-00000000abcd"
 	GoldenTrace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
@@ -96,6 +97,7 @@ func (o *Outbox) Rows() []string {
 	return o.Query("SELECT event_id::text FROM " + o.Table + " ORDER BY id")
 }
 
+// IDsOf returns the event IDs of an aggregate, ordered by version.
 func (o *Outbox) IDsOf(aggregate string) []string {
 	o.TB.Helper()
 
@@ -116,6 +118,7 @@ type Load struct {
 	Acknowledged []string // The IDs of the events in acknowledged commits.
 }
 
+// StartLoad starts a load with one aggregate per writer. It runs until End is called, or the test ends.
 func (o *Outbox) StartLoad(writers int) *Load {
 	o.TB.Helper()
 
@@ -237,6 +240,7 @@ func Pause(ctx context.Context, d time.Duration) {
 	}
 }
 
+// CorrectTopicsSQL repairs the rows that have become dead letters because of their topic.
 const CorrectTopicsSQL = "UPDATE outbox SET topic = NULL"
 
 // InsertUnconvertible commits an event with a byte that has no equivalent in UTF-8. It is in a column that is

@@ -123,8 +123,10 @@ var ServerFaults = []Fault{
 	},
 }
 
+// Faults lists the faults of both kinds.
 var Faults = slices.Concat(ForwarderFaults, ServerFaults)
 
+// NewSystem starts the servers and both forwarders, without waiting for a leader.
 func NewSystem(t *testing.T) *System {
 	t.Helper()
 

@@ -38,6 +38,7 @@ func (o *Outbox) Start(args ...string) *Forwarder {
 	}
 }
 
+// FreeAddress returns a local host:port on which nothing listens.
 func FreeAddress(tb testing.TB) string {
 	tb.Helper()
 
@@ -58,6 +59,7 @@ func (o *Outbox) StartStreaming(args ...string) *Forwarder {
 	return f
 }
 
+// StartStandby runs a forwarder, and waits until it is ready to take over from the leader.
 func (o *Outbox) StartStandby(args ...string) *Forwarder {
 	o.TB.Helper()
 
@@ -248,6 +250,7 @@ func (f *Forwarder) WaitMetricBetween(series string, low, high float64) {
 	})
 }
 
+// PeakMemoryKB returns the largest resident set size that the process has had.
 func (f *Forwarder) PeakMemoryKB() int {
 	f.TB.Helper()
 

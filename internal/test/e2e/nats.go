@@ -24,6 +24,7 @@ import (
 
 // This file changes the stream's configuration, adds other clients, and sets up NATS servers.
 
+// OpenStream returns the outbox's stream, on a new connection.
 func (o *Outbox) OpenStream() jetstream.Stream {
 	o.TB.Helper()
 
@@ -34,6 +35,7 @@ func (o *Outbox) OpenStream() jetstream.Stream {
 	return stream
 }
 
+// StreamConfig returns the stream's current configuration.
 func (o *Outbox) StreamConfig(js jetstream.JetStream) jetstream.StreamConfig {
 	o.TB.Helper()
 
@@ -74,6 +76,7 @@ func (o *Outbox) RecreateStream(change func(*jetstream.StreamConfig)) {
 	})
 }
 
+// Purge removes messages from the stream, by default all of them.
 func (o *Outbox) Purge(options ...jetstream.StreamPurgeOpt) {
 	o.TB.Helper()
 
@@ -234,6 +237,7 @@ type NATSCluster struct {
 	JS      jetstream.JetStream
 }
 
+// NewNATSCluster starts three servers, and sets up an outbox whose stream has the changed configuration.
 func NewNATSCluster(t *testing.T, change func(*jetstream.StreamConfig)) *NATSCluster {
 	t.Helper()
 
@@ -304,6 +308,7 @@ func (c *NATSCluster) ChangeLeadersDuringBursts() {
 	}
 }
 
+// DeleteMessages deletes single messages from the stream.
 func (o *Outbox) DeleteMessages(sequences ...uint64) {
 	o.TB.Helper()
 

@@ -38,6 +38,7 @@ func NewOutbox(tb testing.TB, natsURL string, options ...func(*Outbox)) *Outbox 
 	return NewOutboxOn(tb, testenv.Postgres(tb), natsURL, options...)
 }
 
+// NewOutboxOn is like NewOutbox, but uses the given PostgreSQL server.
 func NewOutboxOn(tb testing.TB, cluster *testenv.Cluster, natsURL string, options ...func(*Outbox)) *Outbox {
 	tb.Helper()
 
@@ -59,6 +60,7 @@ func NewOutboxOn(tb testing.TB, cluster *testenv.Cluster, natsURL string, option
 	return o
 }
 
+// NewDocumentedOutbox sets up an outbox with the default names, on dedicated servers.
 func NewDocumentedOutbox(t *testing.T) *Outbox {
 	t.Helper()
 
@@ -87,6 +89,7 @@ func (o *Outbox) Sibling(options ...func(*Outbox)) *Outbox {
 	return other
 }
 
+// PlannedSibling is like Sibling, but does not run setup.
 func (o *Outbox) PlannedSibling(options ...func(*Outbox)) *Outbox {
 	other := *o
 	other.Slot = testenv.UniqueName("ob")
@@ -105,6 +108,7 @@ func DefinedWith(flags ...string) func(*Outbox) {
 	return func(o *Outbox) { o.Definition = append(o.Definition, flags...) }
 }
 
+// InTable sets the name of the outbox table, which is quoted as in SQL.
 func InTable(name string) func(*Outbox) {
 	return func(o *Outbox) { o.Table = name }
 }
@@ -121,6 +125,7 @@ func LooseTable(payloadType string) func(*Outbox) {
 		topic text, headers jsonb, payload ` + payloadType + `)`)
 }
 
+// CreateSerialTableSQL creates an outbox table whose event IDs come from a sequence.
 const CreateSerialTableSQL = `
 	CREATE TABLE outbox (
 		event_id          bigserial PRIMARY KEY,
@@ -131,6 +136,7 @@ const CreateSerialTableSQL = `
 		payload           jsonb
 	)`
 
+// WithMaxBytes limits the size of the stream that setup creates.
 func WithMaxBytes(size string) func(*Outbox) {
 	return func(o *Outbox) { o.Env = append(o.Env, "OUTBOX_CDC_MAX_BYTES="+size) }
 }

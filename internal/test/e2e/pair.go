@@ -21,6 +21,7 @@ type Pair struct {
 	Link    *testenv.Proxy // Carries the standby's replication connection.
 }
 
+// NewPair starts a primary and an asynchronous standby, and sets up an outbox on the primary.
 func NewPair(t *testing.T, natsURL string, options ...func(*Outbox)) *Pair {
 	t.Helper()
 
@@ -123,6 +124,7 @@ func (p *Pair) WaitDelivered() {
 	p.WaitConfirmed()
 }
 
+// Promote promotes the standby, and swaps the fields Primary and Standby. It does not stop the former primary.
 func (p *Pair) Promote() {
 	p.TB.Helper()
 

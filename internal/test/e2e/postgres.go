@@ -103,6 +103,7 @@ const LedgerSQL = `
 	                 table_oid, publication, confirmed_lsn)
 	FROM outbox_cdc.outbox_source`
 
+// StopServer stops a PostgreSQL server, and waits for it to exit.
 func StopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) {
 	tb.Helper()
 
@@ -111,6 +112,7 @@ func StopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) 
 	}
 }
 
+// StartServer starts a stopped PostgreSQL server, and waits until it accepts connections.
 func StartServer(tb testing.TB, server *testenv.Cluster) {
 	tb.Helper()
 
@@ -180,6 +182,7 @@ func Command(tb testing.TB, name string, args ...string) {
 	}
 }
 
+// Write creates or replaces a file.
 func Write(tb testing.TB, file string, content []byte) {
 	tb.Helper()
 

@@ -71,6 +71,7 @@ func PrepareProductionPostgres(t *testing.T, server *testenv.Cluster) string {
 	return server.URL("app")
 }
 
+// DocumentedNATSConfig returns the two blocks of the documented configuration of a NATS server.
 func DocumentedNATSConfig(tb testing.TB) (storage, users string) {
 	tb.Helper()
 

@@ -37,6 +37,7 @@ var (
 	sqlLogin = regexp.MustCompile(`-- As the .*: psql ("\$\w+")`)
 )
 
+// CodeBlock is a fenced code block of the documentation.
 type CodeBlock struct{ Language, Code string }
 
 // script converts the block for bash -e. Each command must exit with 0, or with the code given in
@@ -68,9 +69,11 @@ func (o *Outbox) Runbook(page, title string) *Runbook {
 	return r
 }
 
+// ReadCodeBlocks returns the code blocks of a section. The page is relative to docs, and has no extension.
 func ReadCodeBlocks(tb testing.TB, page, title string) (blocks []CodeBlock) {
 	tb.Helper()
 
+	// A test runs in the directory of its own package, which is one level below this one.
 	text, err := os.ReadFile("../../../../docs/" + page + ".md")
 	if err != nil {
 		tb.Fatal(err)

@@ -93,6 +93,7 @@ func (o *Outbox) Confirmed() pglogrepl.LSN {
 	return ParseLSN(o.TB, o.Value(sql, o.Slot))
 }
 
+// ParseLSN parses an LSN in PostgreSQL's notation.
 func ParseLSN(tb testing.TB, text string) pglogrepl.LSN {
 	tb.Helper()
 
@@ -255,6 +256,7 @@ func (o *Outbox) DropSlot() {
 	})
 }
 
+// PublishTable adds the table to the outbox's publication.
 func (o *Outbox) PublishTable() {
 	o.TB.Helper()
 	o.Exec("ALTER PUBLICATION " + o.Slot + " ADD TABLE outbox")
@@ -263,6 +265,7 @@ func (o *Outbox) PublishTable() {
 // GapSize is the number of events that each test makes the slot skip.
 const GapSize = 3
 
+// SkipByAdvancingSlot commits GapSize events, and moves the slot past them.
 func SkipByAdvancingSlot(o *Outbox) {
 	o.Insert("skipped", GapSize)
 	o.AdvanceSlot()
@@ -280,11 +283,13 @@ func (o *Outbox) AdvanceSlot() {
 	})
 }
 
+// SkipByDroppingSlot commits GapSize events, and drops the slot.
 func SkipByDroppingSlot(o *Outbox) {
 	o.Insert("skipped", GapSize)
 	o.DropSlot()
 }
 
+// SkipByRecreatingSlot commits GapSize events, and replaces the slot as another program would.
 func SkipByRecreatingSlot(o *Outbox) {
 	o.Insert("skipped", GapSize)
 	o.DropSlot()

@@ -74,6 +74,7 @@ func (o *Outbox) ExpectMode(want sink.Mode) {
 	})
 }
 
+// Screenshots is the directory that the flag -screenshots names, or "".
 var Screenshots = flag.String("screenshots", "",
 	"also render the status page in Chromium, and save screenshots in this directory")
 
@@ -227,6 +228,7 @@ func (o *Outbox) ExpectIncident(f *Forwarder, kind string, ids []string) {
 	}
 }
 
+// DeadLetterTable is the table of the forwarder's dead letters and held events.
 const DeadLetterTable = "outbox_cdc.outbox_dead_letter"
 
 const unresolvedDeadLettersSQL = `
@@ -325,6 +327,7 @@ type Verification struct {
 	OK         bool
 }
 
+// ShownEvent is an event in the JSON output of show.
 type ShownEvent struct {
 	EventID     string `json:"event_id"`
 	EventType   string `json:"event_type"`
@@ -353,6 +356,7 @@ func (o *Outbox) show(args ...string) []ShownEvent {
 	return DocumentOf[struct{ Events []ShownEvent }](o, ExitOK, append([]string{"show"}, args...)...).Events
 }
 
+// ExpectStates runs show, checks the states of the events that it lists, and returns those events.
 func (o *Outbox) ExpectStates(want []string, args ...string) []ShownEvent {
 	o.TB.Helper()
 
@@ -400,6 +404,7 @@ func (o *Outbox) Findings(args ...string) map[string]rules.Finding {
 	return byCode
 }
 
+// ExpectWarning checks that the findings have a warning with this code, whose fix ends with the suffix.
 func ExpectWarning(t *testing.T, findings map[string]rules.Finding, code, fixSuffix string) {
 	t.Helper()
 	if got := findings[code]; got.Level != rules.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
@@ -407,6 +412,7 @@ func ExpectWarning(t *testing.T, findings map[string]rules.Finding, code, fixSuf
 	}
 }
 
+// ExpectUndamaged waits for delivery, and checks that neither verify nor status reports a problem.
 func (o *Outbox) ExpectUndamaged() {
 	o.TB.Helper()
 

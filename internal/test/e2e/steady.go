@@ -9,6 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// This file causes failures that last, and checks that the verdict does not change meanwhile.
+
 // MaxRepetitions allows for the reminders of a failure, but not for a log line per attempt.
 const MaxRepetitions = 3
 
@@ -19,6 +21,7 @@ type SteadyOutbox struct {
 	Role string
 }
 
+// NewSteadyOutbox sets up an outbox in a database with the encoding WIN1252, so that a row can be undecodable.
 func NewSteadyOutbox(t *testing.T) SteadyOutbox {
 	t.Helper()
 
@@ -33,6 +36,7 @@ func NewSteadyOutbox(t *testing.T) SteadyOutbox {
 	return SteadyOutbox{Outbox: o, nats: server, Role: role}
 }
 
+// DenyPublish forbids the forwarder's NATS user to publish to a subject.
 func (o SteadyOutbox) DenyPublish(subject string) {
 	o.nats.Reload(NATSUsers(fmt.Sprintf("{user: fwd, password: fwd, permissions: {publish: {deny: [%q]}}}", subject)))
 }

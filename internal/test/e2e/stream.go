@@ -84,6 +84,7 @@ func (o *Outbox) ExpectEachRowInOrder(messages []testenv.Message) {
 	}
 }
 
+// ExpectIncreasingPositions checks that the messages of each source are in the order of their positions.
 func (o *Outbox) ExpectIncreasingPositions(messages []testenv.Message) {
 	o.TB.Helper()
 
@@ -134,6 +135,7 @@ func (o *Outbox) ExpectSubjects(want ...string) {
 	}
 }
 
+// ExpectIDs checks that two lists of event IDs are equal.
 func ExpectIDs(tb testing.TB, got, want []string) {
 	tb.Helper()
 
@@ -196,6 +198,7 @@ func (o *Outbox) Published() []testenv.Message {
 	return slices.DeleteFunc(o.Stored(), func(m testenv.Message) bool { return m.Header.Get("Outbox-Source") == "" })
 }
 
+// PublishedIDs returns the event IDs of the published messages, in the order of the stream.
 func (o *Outbox) PublishedIDs() (ids []string) {
 	o.TB.Helper()
 
@@ -259,6 +262,7 @@ func originalIDs(messages []testenv.Message) []string {
 	return ids
 }
 
+// BackfillID returns the message ID that a backfill gives to the event of a message.
 func BackfillID(m testenv.Message) string {
 	return m.Header.Get("Outbox-Event-Id") + "~" + m.Header.Get("Outbox-Position")
 }
@@ -290,11 +294,13 @@ func KeepOnly(ids, wanted []string) []string {
 	return slices.DeleteFunc(slices.Clone(ids), func(id string) bool { return !slices.Contains(wanted, id) })
 }
 
+// Summary abbreviates a list of event IDs for the message of a failure.
 func Summary(ids []string) string {
 	distinct := slices.Compact(slices.Sorted(slices.Values(ids)))
 	return fmt.Sprintf("%d events (%d distinct) %v...", len(ids), len(distinct), ids[:min(len(ids), 12)])
 }
 
+// WaitLastSequence waits until the stream's last sequence number is exactly want.
 func (o *Outbox) WaitLastSequence(want uint64) {
 	o.TB.Helper()
 

@@ -9,9 +9,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// This file sets up synchronous replication, and makes commits wait for it.
+
 const (
+	// WaitingCommitsSQL counts the commits that wait for a standby server.
 	WaitingCommitsSQL = "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-	AppendPaymentSQL  = "SELECT outbox_append('order', '1', 'Paid', '{}')"
+
+	// AppendPaymentSQL writes one event.
+	AppendPaymentSQL = "SELECT outbox_append('order', '1', 'Paid', '{}')"
 )
 
 // Synchronous is an outbox on a primary with standby servers that its commits can be made to wait for. The
@@ -22,11 +27,13 @@ type Synchronous struct {
 	Standbys map[string]*testenv.Cluster
 }
 
+// NewSynchronous starts a primary and the named standby servers. Commits wait for none of them until Require is called.
 func NewSynchronous(t *testing.T, standbyNames ...string) *Synchronous {
 	t.Helper()
 	return NewSynchronousOn(t, testenv.SharedNATS(t), standbyNames...)
 }
 
+// NewSynchronousOn is like NewSynchronous, but uses the given NATS servers.
 func NewSynchronousOn(t *testing.T, natsURL string, standbyNames ...string) *Synchronous {
 	t.Helper()
 

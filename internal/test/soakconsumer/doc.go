@@ -1,4 +1,4 @@
-// Command soakconsumer is the consuming service of the soak test in package e2e.
+// Command soakconsumer is the consuming service of the test in package soak.
 //
 // It runs two inbox consumers, named ordered and unordered, which record every event in the table
 // handled. It serves the metrics of its process, so that the test can look for leaks.
