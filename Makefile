@@ -11,6 +11,7 @@ export GOFLAGS += -gcflags=all=-dwarf=false
 
 BIN     := bin/outbox-cdc
 MODULE  := github.com/outbox-cdc/outbox-cdc
+E2E     := ./internal/test/e2e
 # Package outbox is a module of its own, and examples/shop has what needs both modules.
 MODULE_DIRS := . outbox examples/shop
 VERSION ?= $(shell git describe --tags --match 'v*' --always --dirty 2>/dev/null || echo unknown)
@@ -85,7 +86,7 @@ test-slow: ## run the tests that test leaves out: most that start the binary, th
 	@# Five tests at a time keep two cores busy. More would only delay each of them.
 	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-parallel 5 -run $$slow -skip ^TestHuge" .ci/test
 	@# These take so much memory that tests beside them time out.
-	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES='$(E2E)/delivery $(E2E)/repair' .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
@@ -103,7 +104,7 @@ test-matrix: ## test against each version in POSTGRES (needs micromamba) and NAT
 test-ha: ## test failovers with Patroni, etcd and PgBouncer, and upgrades with pg_upgrade
 	@.ci/need patroni
 	@.ci/need pgbouncer
-	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES='$(E2E)/patroni $(E2E)/guides' .ci/test
 
 .PHONY: test-deploy
 test-deploy: $(DEPLOY_TOOLS_STAMP) ## check the alerts, dashboard, manifests, unit, workflows and scripts with their real tools (needs micromamba)
@@ -117,7 +118,7 @@ test-compose: ## build the image, and deliver an event through the Compose stack
 
 .PHONY: test-power
 test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a cluster, under load
-	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=$(E2E)/delivery .ci/test
 
 .PHONY: test-examples
 test-examples: $(LANGUAGES:%=libraries-%) ## run the examples and the producers' recipes with their libraries; LANGUAGES='node python producers'
@@ -148,7 +149,7 @@ libraries-producers:
 .PHONY: screenshots
 screenshots: ## test the status page in Chromium and regenerate docs/page
 	@.ci/need chromium
-	@go test ./internal/test/e2e -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
+	@go test $(E2E)/commands -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
 
 .PHONY: lint
 lint: $(GOLANGCI) ## check gofmt, go mod tidy and golangci-lint
@@ -185,19 +186,19 @@ bench-forwarder: ## benchmark only the forwarder; filter with BENCH=Receipts; se
 
 .PHONY: soak
 soak: ## run the fault-injection tests with SOAK=10 times as many rounds
-	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='./internal/test/e2e ./inbox' .ci/test
+	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='$(E2E)/... ./inbox' .ci/test
 
 .PHONY: soak-chain
 soak-chain: ## look for losses and leaks from producer to consumer, for SOAK_DURATION=30m; repeat with SOAK_SEED=n
 	@.ci/need
-	@OUTBOX_CDC_TEST_SEED=$(SOAK_SEED) go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION)
+	@OUTBOX_CDC_TEST_SEED=$(SOAK_SEED) go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak $(E2E)/soak -soak-duration $(SOAK_DURATION)
 
 # The seeds mostly wait for timeouts, so several run on each processor.
 .PHONY: soak-operations
 soak-operations: SEEDS ?= 20
 soak-operations: ## apply random operations and follow the hints, for SEEDS=20, from a random seed or from FIRST_SEED=n
 	@OUTBOX_CDC_OPERATIONS_SEED=$(FIRST_SEED) OUTBOX_CDC_OPERATIONS_SEEDS=$(SEEDS) TEST_TIMEOUT=0 \
-		TEST_FLAGS='-tags soak -parallel 5 -run TestRandomOperations' TEST_PACKAGES=./internal/test/e2e .ci/test
+		TEST_FLAGS='-tags soak -parallel 5 -run TestRandomOperations' TEST_PACKAGES=$(E2E)/operations .ci/test
 
 .PHONY: sim
 sim: SEEDS ?= 10000

@@ -33,13 +33,13 @@ func TestTroubleshootingCommandsAreRunByATest(t *testing.T) {
 
 	var tests strings.Builder
 	for name, text := range readTextFiles(t) {
-		if path.Dir(name) == "internal/test/e2e" {
+		if strings.HasPrefix(name, "internal/test/e2e/") {
 			tests.WriteString(text)
 		}
 	}
 
 	for title, text := range readEntries(t) {
-		if commandBlock.MatchString(text) && !strings.Contains(tests.String(), `runbook("guides/troubleshooting", "`+title+`")`) {
+		if commandBlock.MatchString(text) && !strings.Contains(tests.String(), `Runbook("guides/troubleshooting", "`+title+`")`) {
 			t.Errorf("no test runs the commands of %q", title)
 		}
 	}
