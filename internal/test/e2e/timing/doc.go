@@ -1,3 +1,4 @@
 // Package timing has the tests in which something must happen within a time limit. Other tests would
 // compete with them for the processors, so the make targets run this package last, and alone.
+// For the same reason, its test functions do not call t.Parallel.
 package timing

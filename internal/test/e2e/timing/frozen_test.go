@@ -44,7 +44,6 @@ func failOverFrozen(p *e2e.Pair, limit time.Duration) {
 	p.TB.Logf("the event has arrived after %.1f s", time.Since(frozenAt).Seconds())
 }
 
-// The limit leaves little room for other tests that compete for the processors, so this test is not parallel.
 func TestDeliveryResumesSoonAfterAFrozenPrimary(t *testing.T) {
 	testenv.Slow(t)
 
@@ -57,7 +56,7 @@ func TestDeliveryResumesSoonAfterAFrozenPrimary(t *testing.T) {
 	p.ExpectAll()
 }
 
-// The limit includes the rest of the replay, so this test is not parallel either.
+// The limit includes the rest of the replay.
 func TestReplayOutlastsAFrozenPrimary(t *testing.T) {
 	testenv.Slow(t)
 

@@ -10,7 +10,6 @@ import (
 
 func TestSignalStopsAConnectingForwarder(t *testing.T) {
 	testenv.Slow(t)
-	t.Parallel()
 
 	o := e2e.NewOutbox(t, testenv.SharedNATS(t))
 	postgres, nats := o.UseProxies()

@@ -13,7 +13,6 @@ const maxTakeoverTime = 20 * time.Second
 
 func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 	testenv.Slow(t)
-	t.Parallel()
 
 	for name, lose := range map[string]func(*testenv.Proxy){
 		"refused":   (*testenv.Proxy).Cut,
