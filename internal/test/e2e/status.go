@@ -40,7 +40,7 @@ type StatusReport struct {
 func (o *Outbox) WaitVerdict(verdict string, exitCode int) (report StatusReport) {
 	o.TB.Helper()
 
-	testenv.Eventually(o.TB, testenv.Timeout, func() error {
+	testenv.EventuallySparingly(o.TB, testenv.Timeout, func() error {
 		p := o.Run("status", "--json")
 		code := p.Wait(testenv.Timeout)
 		ExpectNoOutput(o.TB, p, NoLossClaims)

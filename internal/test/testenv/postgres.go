@@ -127,7 +127,7 @@ func (c *Cluster) NewDatabase(tb testing.TB, options ...string) string {
 		ctx, cancel := cleanupContext()
 		defer cancel()
 
-		if err := poll(Timeout, func() error { return c.dropDatabase(ctx, name) }); err != nil {
+		if err := poll(Timeout, maxPollInterval, func() error { return c.dropDatabase(ctx, name) }); err != nil {
 			tb.Errorf("drop database %s: %v", name, err)
 		}
 	})

@@ -14,7 +14,7 @@ import (
 func waitCheckReports(o *e2e.Outbox, code string, isWanted bool) (finding rules.Finding) {
 	o.TB.Helper()
 
-	testenv.Eventually(o.TB, testenv.Timeout, func() error {
+	testenv.EventuallySparingly(o.TB, testenv.Timeout, func() error {
 		var found bool
 		if finding, found = o.Findings("check")[code]; found != isWanted {
 			return fmt.Errorf("check reports %s: %t, want %t", code, found, isWanted)
