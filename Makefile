@@ -77,20 +77,29 @@ test-quick: ## test the packages that need no servers, in seconds
 	@go test -C outbox ./...
 
 .PHONY: test
-test: ## run the essential tests against real servers, in 4 minutes; select any with TEST_FLAGS='-run TestName'
+test: ## run the essential tests against real servers, in under 5 minutes; select any with TEST_FLAGS='-run TestName'
 	@TEST_FLAGS=$${TEST_FLAGS:--short} .ci/test
 
+# Many slow tests wait for a timer of the forwarder, so two cores need several at a time. The totals at the end of a run
+# show how busy the processors were.
+SLOW_FLAGS ?= -p 3 -parallel 3
+
 .PHONY: test-slow
-test-slow: ## run the tests that test leaves out: most that start the binary, the runbooks, the recipes and the examples
+test-slow: ## run the tests that test leaves out, except those of test-guides: most that start the binary, and the examples
 	@.ci/need pgbouncer
-	@# Five tests at a time keep two cores busy. More would only delay each of them.
-	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-parallel 5 -run $$slow -skip ^TestHuge" .ci/test
+	@pattern=$$(.ci/slow-tests pattern); \
+	packages=$$(.ci/slow-tests packages | grep -vx $(E2E)/guides | xargs); \
+	TEST_TIMEOUT=40m TEST_FLAGS="$(SLOW_FLAGS) -run $$pattern -skip ^TestHuge" TEST_PACKAGES=$$packages .ci/test
 	@# These take so much memory that tests beside them time out.
-	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES='$(E2E)/delivery $(E2E)/repair' .ci/test
+	@TEST_FLAGS='-p 1 -run ^TestHuge' TEST_PACKAGES='$(E2E)/delivery $(E2E)/repair' .ci/test
+
+.PHONY: test-guides
+test-guides: ## run the procedures, runbooks and recipes of docs/guides
+	@TEST_FLAGS='-parallel 5 $(TEST_FLAGS)' TEST_PACKAGES=$(E2E)/guides .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test and test-slow together, but with the race detector, which takes about twice as long
+test-race: ## like test, test-slow and test-guides together, but with the race detector, which takes about twice as long
 	@.ci/need cc
 	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test

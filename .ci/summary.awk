@@ -40,7 +40,7 @@ END {
   printf "%s", recap
   printf "tests: %d passed, %d failed", passed, failed
   if (skipped) printf ", %d skipped", skipped
-  if (slow) printf "; make test-slow adds %d", slow
+  if (slow) printf "; %d slow tests were left out", slow
   printf "\n"
   if (passedSeeds + failedSeeds) printf "seeds: %d passed, %d failed\n", passedSeeds, failedSeeds
   if (failedSeeds) print "failing seeds:" failingSeeds
