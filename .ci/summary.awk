@@ -1,7 +1,15 @@
-# Summarizes `go test -v`: one line per passing package, the output of failing packages, the last
-# message of each failed test, and totals. A skipped test fails the run, so that a missing server
-# cannot pass for success. The exception is a slow test under -short; see testenv.Slow.
+# Summarizes `go test -v`: one line per passing package, the output of failing packages, the slowest
+# tests, the last message of each failed test, and totals. A skipped test fails the run, so that a missing
+# server cannot pass for success. The exception is a slow test under -short; see testenv.Slow.
 { held[n++] = $0 }
+
+# The time of a test does not include its parallel subtests, so subtests are listed too.
+/^ *--- (PASS|FAIL): / && substr($4, 2) + 0 >= 20 { seconds[$3] = substr($4, 2) + 0 }
+END {
+  slowest = "sort -k 2,2rn | head -n 10"
+  for (name in seconds) printf "slow: %4d s  %s\n", seconds[name], name | slowest
+  close(slowest)
+}
 
 # The output of parallel tests is interleaved. After a failure, cleanups log the ends of the logs,
 # and the history of a seed. Those messages must not replace the message that names the failure.
