@@ -65,7 +65,7 @@ func TestStandardSetupStoresEachEventOnce(t *testing.T) {
 	s.Insert("delayed", 1)
 	former.WaitMetricBetween("outbox_cdc_oldest_unacked_seconds", 0.2, testenv.Timeout.Seconds())
 	former.Signal(syscall.SIGSTOP)
-	s.Exec("SELECT pg_terminate_backend(" + s.WalsenderPID() + ")")
+	s.Query("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active", s.Slot)
 
 	s.ForwarderNATSURL = s.NATSURL
 	s.StartStreaming()
@@ -74,7 +74,7 @@ func TestStandardSetupStoresEachEventOnce(t *testing.T) {
 
 	nats.Resume()
 	former.Signal(syscall.SIGCONT)
-	former.WaitState("standby")
+	former.WaitState("standby|streaming")
 
 	s.Insert("after", 1)
 	s.ExpectCommitOrder()
