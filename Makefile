@@ -11,6 +11,7 @@ export GOFLAGS += -gcflags=all=-dwarf=false
 
 BIN     := bin/outbox-cdc
 MODULE  := github.com/outbox-cdc/outbox-cdc
+E2E     := ./internal/test/e2e
 # Package outbox is a module of its own, and examples/shop has what needs both modules.
 MODULE_DIRS := . outbox examples/shop
 VERSION ?= $(shell git describe --tags --match 'v*' --always --dirty 2>/dev/null || echo unknown)
@@ -76,20 +77,29 @@ test-quick: ## test the packages that need no servers, in seconds
 	@go test -C outbox ./...
 
 .PHONY: test
-test: ## run the essential tests against real servers, in 4 minutes; select any with TEST_FLAGS='-run TestName'
+test: ## run the essential tests against real servers, in under 5 minutes; select any with TEST_FLAGS='-run TestName'
 	@TEST_FLAGS=$${TEST_FLAGS:--short} .ci/test
 
+# Many slow tests wait for a timer of the forwarder, so two cores need several at a time. The totals at the end of a run
+# show how busy the processors were.
+SLOW_FLAGS ?= -p 3 -parallel 3
+
 .PHONY: test-slow
-test-slow: ## run the tests that test leaves out: most that start the binary, the runbooks, the recipes and the examples
+test-slow: ## run the tests that test leaves out, except those of test-guides: most that start the binary, and the examples
 	@.ci/need pgbouncer
-	@# Five tests at a time keep two cores busy. More would only delay each of them.
-	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-parallel 5 -run $$slow -skip ^TestHuge" .ci/test
+	@pattern=$$(.ci/slow-tests pattern); \
+	packages=$$(.ci/slow-tests packages | grep -vx $(E2E)/guides | xargs); \
+	TEST_TIMEOUT=40m TEST_FLAGS="$(SLOW_FLAGS) -run $$pattern -skip ^TestHuge" TEST_PACKAGES=$$packages .ci/test
 	@# These take so much memory that tests beside them time out.
-	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@TEST_FLAGS='-p 1 -run ^TestHuge' TEST_PACKAGES='$(E2E)/delivery $(E2E)/repair' .ci/test
+
+.PHONY: test-guides
+test-guides: ## run the procedures, runbooks and recipes of docs/guides
+	@TEST_FLAGS='-parallel 5 $(TEST_FLAGS)' TEST_PACKAGES=$(E2E)/guides .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test and test-slow together, but with the race detector, which takes about twice as long
+test-race: ## like test, test-slow and test-guides together, but with the race detector, which takes about twice as long
 	@.ci/need cc
 	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test
@@ -103,7 +113,7 @@ test-matrix: ## test against each version in POSTGRES (needs micromamba) and NAT
 test-ha: ## test failovers with Patroni, etcd and PgBouncer, and upgrades with pg_upgrade
 	@.ci/need patroni
 	@.ci/need pgbouncer
-	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES='$(E2E)/patroni $(E2E)/guides' .ci/test
 
 .PHONY: test-deploy
 test-deploy: $(DEPLOY_TOOLS_STAMP) ## check the alerts, dashboard, manifests, unit, workflows and scripts with their real tools (needs micromamba)
@@ -117,7 +127,7 @@ test-compose: ## build the image, and deliver an event through the Compose stack
 
 .PHONY: test-power
 test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a cluster, under load
-	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=$(E2E)/delivery .ci/test
 
 .PHONY: test-examples
 test-examples: $(LANGUAGES:%=libraries-%) ## run the examples and the producers' recipes with their libraries; LANGUAGES='node python producers'
@@ -148,7 +158,7 @@ libraries-producers:
 .PHONY: screenshots
 screenshots: ## test the status page in Chromium and regenerate docs/page
 	@.ci/need chromium
-	@go test ./internal/test/e2e -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
+	@go test $(E2E)/commands -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
 
 .PHONY: lint
 lint: $(GOLANGCI) ## check gofmt, go mod tidy and golangci-lint
@@ -185,19 +195,19 @@ bench-forwarder: ## benchmark only the forwarder; filter with BENCH=Receipts; se
 
 .PHONY: soak
 soak: ## run the fault-injection tests with SOAK=10 times as many rounds
-	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='./internal/test/e2e ./inbox' .ci/test
+	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='$(E2E)/... ./inbox' .ci/test
 
 .PHONY: soak-chain
 soak-chain: ## look for losses and leaks from producer to consumer, for SOAK_DURATION=30m; repeat with SOAK_SEED=n
 	@.ci/need
-	@OUTBOX_CDC_TEST_SEED=$(SOAK_SEED) go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION)
+	@OUTBOX_CDC_TEST_SEED=$(SOAK_SEED) go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak $(E2E)/soak -soak-duration $(SOAK_DURATION)
 
 # The seeds mostly wait for timeouts, so several run on each processor.
 .PHONY: soak-operations
 soak-operations: SEEDS ?= 20
 soak-operations: ## apply random operations and follow the hints, for SEEDS=20, from a random seed or from FIRST_SEED=n
 	@OUTBOX_CDC_OPERATIONS_SEED=$(FIRST_SEED) OUTBOX_CDC_OPERATIONS_SEEDS=$(SEEDS) TEST_TIMEOUT=0 \
-		TEST_FLAGS='-tags soak -parallel 5 -run TestRandomOperations' TEST_PACKAGES=./internal/test/e2e .ci/test
+		TEST_FLAGS='-tags soak -parallel 5 -run TestRandomOperations' TEST_PACKAGES=$(E2E)/operations .ci/test
 
 .PHONY: sim
 sim: SEEDS ?= 10000
