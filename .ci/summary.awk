@@ -23,6 +23,9 @@
 /^ *--- PASS: [^ ]*\/seed=[0-9]+ / { passedSeeds++ }
 /^ *--- FAIL: [^ ]*\/seed=[0-9]+ / { failedSeeds++; failingSeeds = failingSeeds " " substr($3, index($3, "/seed=") + 6) }
 
+# A seed of the random operations lists the exemptions that it has needed in the standard setup.
+/^ +exemption: [a-z-]+ [0-9]+$/ { exemptions[$2] += $3 }
+
 /^--- PASS/ { passed++ }
 /^--- FAIL/ { failed++; failedHere = 1 }
 /^--- SKIP/ && lastMessage[$3] ~ /: slow test$/ { slow++; next }
@@ -38,6 +41,9 @@
 END {
   for (i = 0; i < n; i++) if (held[i] != "FAIL") print held[i]
   printf "%s", recap
+  for (name in exemptions) print "exemption " name ", used in the standard setup: " exemptions[name] | "sort"
+  fflush()
+  close("sort")
   printf "tests: %d passed, %d failed", passed, failed
   if (skipped) printf ", %d skipped", skipped
   if (slow) printf "; make test-slow adds %d", slow

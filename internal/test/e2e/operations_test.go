@@ -21,7 +21,8 @@ import (
 // The files operations*_test.go are one test. A seed chooses a setup (operationssetup) and a sequence of
 // operations (operationstable, operationsnats, operationsdiscard). After each round, someone on call follows the hints
 // (operationsoncall), and the oracle compares what the producer has committed with what a consumer has received
-// (operationsoracle), and with what the stream still has (operationsstored).
+// (operationsoracle), and with what the stream still has (operationsstored). It accepts only the
+// exceptions that the documentation describes (operationsexemptions).
 
 const operationsPerSeed = 10
 
@@ -65,26 +66,23 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 	random := rand.New(rand.NewPCG(seed, 0))
 
 	setup := standardSetup
+	candidates := slices.Concat(operations, standardOperations)
 
-	switch {
-	case seed%2 == 0:
+	if seed%2 == 0 {
 		setup = otherSetups[random.IntN(len(otherSetups))]
-	case seed%4 == 1:
-		setup.isReplicated = true
+		candidates = slices.Concat(operations, nonstandardOperations)
 	}
 
 	var rounds []round
 
 	for drawn := 0; drawn < operationsPerSeed; {
 		var next round
-		for _, i := range random.Perm(len(operations))[:1+random.IntN(2)] {
-			next = append(next, operations[i])
+		for _, i := range random.Perm(len(candidates))[:1+random.IntN(2)] {
+			next = append(next, candidates[i])
 		}
 
-		if !next.isLimit() {
-			rounds = append(rounds, next)
-			drawn += len(next)
-		}
+		rounds = append(rounds, next)
+		drawn += len(next)
 	}
 
 	// Every seed has a hold, which meets another operation if one has a round to itself.
@@ -97,6 +95,11 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 	// Consecutive seeds take these in turn, so that a few seeds cover them all.
 	loss := messageLosses[seed%uint64(len(messageLosses))]
 	rounds = slices.Insert(rounds, random.IntN(len(rounds)+1), round{loss})
+
+	// Only this operation shows whether the forwarder waits for the standby server.
+	if setup.isStandard {
+		rounds = slices.Insert(rounds, random.IntN(len(rounds)+1), round{synchronousFailoverOperation})
+	}
 
 	// Every seed discards an event in its first half, so that later repairs and replays have to pass it.
 	return setup, slices.Insert(rounds, random.IntN(len(rounds)/2+1), round{discardOperation})
@@ -130,30 +133,42 @@ type site struct {
 	// addedSlots name the outboxes that an operation has added.
 	addedSlots []string
 
-	history []string
+	history       []string
+	exemptionUses map[exemptionUse]bool
 
 	// isSubjectUpdated means that the subject may no longer contain the event type.
 	isSubjectUpdated bool
 
-	// replacedTable is the name that the table had when it was replaced in this round, or "".
+	thisRound roundFacts
+}
+
+// roundFacts is what has happened since the current round began.
+type roundFacts struct {
+	// replacedTable is the name that the table had when it was replaced, or "".
 	replacedTable string
 
-	// isStreamRestored means that a backup has replaced the stream in this round.
+	isTableRenamed   bool
+	isStreamDeleted  bool
 	isStreamRestored bool
 }
 
 func newSite(t *testing.T, seed uint64, setup outboxSetup) *site {
 	t.Helper()
 
-	s := &site{t: t, random: rand.New(rand.NewPCG(seed, 1))}
+	s := &site{t: t, random: rand.New(rand.NewPCG(seed, 1)), exemptionUses: map[exemptionUse]bool{}}
 
 	// The first cleanup runs last, so its report follows the logs of the processes.
-	t.Cleanup(func() { s.report(seed) })
-	s.note("setup: %s, replicated: %t", setup.name, setup.isReplicated)
+	t.Cleanup(func() { s.report(seed, setup) })
+	s.note("setup: %s", setup.name)
 
 	natsURL := s.setUpNATS(setup)
 	s.js = testenv.JetStream(t, natsURL)
 	s.pair = newPair(t, natsURL, setup.prepare)
+
+	if setup.isStandard {
+		s.configureStandardPostgres()
+	}
+
 	s.orders = s.newPipeline(s.outbox, setup, "order")
 	s.refunds = s.newPipeline(s.setUpRefunds(setup), setup.ofBystander(), "refund")
 	s.subscriber = newSubscriber(s.outbox)
@@ -175,8 +190,7 @@ func (s *site) pipelines() []*pipeline { return []*pipeline{s.orders, s.refunds}
 func (s *site) play(operations round) {
 	s.t.Helper()
 
-	s.replacedTable = ""
-	s.isStreamRestored = false
+	s.thisRound = roundFacts{}
 
 	for _, operation := range operations {
 		s.endOutages(operation.cannotRunDuring...)
@@ -200,6 +214,10 @@ func (s *site) play(operations round) {
 	s.getToGreen()
 
 	s.subscriber.expectEveryRow()
+
+	if s.orders.setup.isStandard {
+		s.expectStandardSetup()
+	}
 }
 
 func (s *site) getToGreen() {
@@ -260,8 +278,13 @@ func (s *site) failf(format string, args ...any) {
 	s.t.Fatalf(format, args...)
 }
 
-func (s *site) report(seed uint64) {
-	s.t.Logf("the history of seed %d:\n%s", seed, strings.Join(s.history, "\n"))
+func (s *site) report(seed uint64, setup outboxSetup) {
+	lines := s.history
+	if setup.isStandard {
+		lines = slices.Concat(lines, s.countExemptions())
+	}
+
+	s.t.Logf("the history of seed %d:\n%s", seed, strings.Join(lines, "\n"))
 
 	if !s.t.Failed() {
 		return

@@ -35,11 +35,8 @@ type arrival struct {
 	// republished is the header Outbox-Republished.
 	republished string
 
-	// isDestroyed means that the stream has since lost the message, so that its event may be published again.
-	isDestroyed bool
-
-	// isPurgedEarly means that an operator has removed the message without waiting for its receipt.
-	isPurgedEarly bool
+	// mayBeRepeated is why its event may be published again after an operation has removed it, or nil.
+	mayBeRepeated *exemption
 }
 
 func newArrival(message testenv.Message) arrival {
@@ -54,6 +51,14 @@ func newArrival(message testenv.Message) arrival {
 		republished: message.Header.Get("Outbox-Republished"),
 	}
 }
+
+// isReplayOf reports whether an operator has asked for the message.
+func (a arrival) isReplayOf(entry *journalEntry) bool {
+	return a.republished == "replay" && entry.isReplayed
+}
+
+// mayBeFromTable includes a released event, because a row that is read from the table and then held keeps its place.
+func (a arrival) mayBeFromTable() bool { return a.republished == "recover" || a.republished == "retry" }
 
 // recorder is a durable consumer that remembers what it has received.
 type recorder struct {
@@ -167,18 +172,34 @@ func (r *recorder) inStreamOrder() []arrival {
 }
 
 // noteDestroyed marks the messages that are no longer among those of the stream.
-func (r *recorder) noteDestroyed(remaining []arrival) {
+func (r *recorder) noteDestroyed(remaining []arrival, by *exemption) {
 	exists := map[messageKey]bool{}
 	for _, message := range remaining {
 		exists[message.messageKey] = true
 	}
 
+	r.allowRepetition(by, func(received arrival) bool { return !exists[received.messageKey] })
+}
+
+// noteRemovedEarly marks the removed messages that may have had no receipt, because their events have not been awaited.
+func (r *recorder) noteRemovedEarly(isRemoved func(arrival) bool, journal []*journalEntry, by *exemption) {
+	r.allowRepetition(by, func(received arrival) bool {
+		return isRemoved(received) && received.number >= 0 && !journal[received.number].isAwaited
+	})
+}
+
+// allowRepetition keeps the first exemption of a message, unless that allows only some kinds of repetition.
+func (r *recorder) allowRepetition(by *exemption, isAffected func(arrival) bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	for key, received := range r.arrivals {
-		received.isDestroyed = received.isDestroyed || !exists[key]
-		r.arrivals[key] = received
+		isOpen := received.mayBeRepeated == nil || received.mayBeRepeated == byEarlyPurge
+
+		if isOpen && isAffected(received) {
+			received.mayBeRepeated = by
+			r.arrivals[key] = received
+		}
 	}
 }
 
@@ -219,17 +240,4 @@ func (r *recorder) hasReceived(message arrival) bool {
 	_, hasArrived := r.arrivals[message.messageKey]
 
 	return hasArrived
-}
-
-// notePurged marks the messages up to a sequence whose events have not been awaited.
-func (r *recorder) notePurged(lastSequence uint64, journal []*journalEntry) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	for key, received := range r.arrivals {
-		if received.sequence <= lastSequence && received.number >= 0 && !journal[received.number].isAwaited {
-			received.isPurgedEarly = true
-			r.arrivals[key] = received
-		}
-	}
 }

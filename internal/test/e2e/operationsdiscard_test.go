@@ -34,7 +34,7 @@ func (s *site) discardRefusedEvent() {
 	}
 
 	refused.isDiscarded = true
-	refused.coveredBy = "a discard"
+	refused.mayBeAbsent = byDiscard
 
 	s.exec(fmt.Sprintf(correctSQL, p.table, p.payloadColumn, p.idColumn, refused.id))
 	s.getToGreen()
@@ -45,28 +45,15 @@ func (s *site) discardRefusedEvent() {
 func (s *site) writeRefusedEvent() (refused *journalEntry) {
 	conn := s.connect()
 
-	commit := func(eventType string, paddingBytes int) *journalEntry {
-		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, eventType, paddingBytes)
-		if err == nil {
-			err = s.producer.commitEvent(s.t.Context(), entry, tx)
-		}
-
-		if err != nil {
-			s.t.Fatal(err)
-		}
-
-		return entry
-	}
-
 	s.producer.paused(func() {
 		for strconv.Itoa(len(s.orders.journal)%aggregates) != replayedAggregate {
-			commit("placed", 0)
+			s.orders.mustCommitEvent(conn, "placed", 0)
 		}
 
 		if s.isSubjectUpdated || s.random.IntN(4) == 0 {
-			refused = commit("placed", beyondMaxPayload)
+			refused = s.orders.mustCommitEvent(conn, "placed", beyondMaxPayload)
 		} else {
-			refused = commit(deniedType, 0)
+			refused = s.orders.mustCommitEvent(conn, deniedType, 0)
 		}
 	})
 

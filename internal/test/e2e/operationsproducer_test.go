@@ -26,6 +26,9 @@ const (
 
 	// undone is a committed event that PostgreSQL has lost in a failover or a restore.
 	undone fate = "undone"
+
+	// unreplicated is an event that the synchronous standby server has never received. It must not arrive.
+	unreplicated fate = "unreplicated"
 )
 
 // journalEntry is the producer's own record of an event.
@@ -39,9 +42,14 @@ type journalEntry struct {
 	// commitRank is the place of the event in commit order.
 	commitRank int
 
-	// mayBeLate means that it need not be in commit order if it is published from the table: its transaction has
-	// stayed open while others committed, or it has waited for recover.
-	mayBeLate bool
+	// mayBeLate is why it may follow newer events if it is published from the table, or nil.
+	mayBeLate *exemption
+
+	// mayBeAbsent is why it need not be delivered, or nil.
+	mayBeAbsent *exemption
+
+	// isReplayed means that an operator has asked for it with replay.
+	isReplayed bool
 
 	// isPoison means that it was written too large to be published.
 	isPoison bool
@@ -63,9 +71,6 @@ type journalEntry struct {
 
 	// isAwaited means that wait has succeeded since its commit, so that it must have a receipt.
 	isAwaited bool
-
-	// coveredBy names the report that accounts for an event that is not delivered.
-	coveredBy string
 }
 
 func (e *journalEntry) String() string { return fmt.Sprintf("%d (%s)", e.number, e.id) }
@@ -173,6 +178,24 @@ func (p *steadyProducer) commitEvent(ctx context.Context, entry *journalEntry, t
 	entry.fate = committed
 
 	return nil
+}
+
+// mustCommitEvent writes an event on a connection of the caller's. It requires the producer's lock.
+func (p *pipeline) mustCommitEvent(conn *pgx.Conn, eventType string, paddingBytes int) *journalEntry {
+	p.tb.Helper()
+
+	ctx := testenv.Context(p.tb, testenv.Timeout)
+
+	entry, tx, err := p.beginEvent(ctx, conn, eventType, paddingBytes)
+	if err == nil {
+		err = p.site.producer.commitEvent(ctx, entry, tx)
+	}
+
+	if err != nil {
+		p.tb.Fatal(err)
+	}
+
+	return entry
 }
 
 // lastCommit returns the rank of the newest commit. It requires the lock.

@@ -4,14 +4,15 @@ package e2e
 
 import (
 	"fmt"
-	"slices"
+	"os"
+	"path/filepath"
 
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// outboxSetup is a way to run an outbox. Each departs from the standard setup in one respect. Unless it is
+// outboxSetup is a way to run an outbox. Only the standard setup has a synchronous standby server. Unless a setup is
 // replicated, a single nats-server stands in for three: it loses what it has acknowledged only by an operation.
 type outboxSetup struct {
 	name string
@@ -29,6 +30,13 @@ type outboxSetup struct {
 	// sequenceColumn is the identity column, if there is one.
 	sequenceColumn string
 
+	// isStandard means that it meets every requirement of docs/guarantees.md.
+	isStandard bool
+
+	// isDefault means that the table and the stream are as setup creates them, and that only outbox-cdc deletes rows.
+	// The forwarder then knows what has happened to each event, so the oracle checks what status reports.
+	isDefault bool
+
 	isReplicated   bool
 	isPartitioned  bool
 	areRowsDeleted bool
@@ -36,9 +44,14 @@ type outboxSetup struct {
 	isWorkQueue    bool
 }
 
-var standardSetup = outboxSetup{name: "standard", sequenceColumn: "id"}
+var (
+	standardSetup     = outboxSetup{name: "standard", sequenceColumn: "id", isStandard: true, isDefault: true, isReplicated: true}
+	singleServerSetup = outboxSetup{name: "single NATS server", sequenceColumn: "id", isDefault: true}
+)
 
 var otherSetups = []outboxSetup{
+	{name: "asynchronous standby", sequenceColumn: "id", isDefault: true, isReplicated: true},
+	singleServerSetup,
 	{
 		name:           "serial IDs",
 		sequenceColumn: "event_id",
@@ -92,15 +105,51 @@ var otherSetups = []outboxSetup{
 	{name: "work queue", sequenceColumn: "id", isWorkQueue: true, flags: []string{"--no-stream"}},
 }
 
-func (setup outboxSetup) isStandard() bool { return setup.name == standardSetup.name }
-
 // ofBystander returns the setup of the second outbox.
 func (setup outboxSetup) ofBystander() outboxSetup {
-	if setup.isStreamShared {
+	if setup.isDefault || setup.isStreamShared {
 		return setup
 	}
 
-	return standardSetup
+	return singleServerSetup
+}
+
+// configureStandardPostgres writes to postgresql.conf, because every base backup and promotion keeps that file. So
+// the commits of each new primary wait until an operation has given it a standby server.
+func (s *site) configureStandardPostgres() {
+	// A standby server without an application_name is called walreceiver.
+	const settings = `
+		synchronous_standby_names = 'walreceiver'
+		max_slot_wal_keep_size = '1GB'
+	`
+
+	for _, server := range []*testenv.Cluster{s.standby, s.primary} {
+		file := filepath.Join(server.DataDir(), "postgresql.conf")
+
+		config, err := os.ReadFile(file)
+		if err != nil {
+			s.t.Fatal(err)
+		}
+
+		write(s.t, file, append(config, settings...))
+		server.Reload(s.t)
+	}
+
+	// It is the checkpointer that makes commits wait, once it has read the setting.
+	s.exec("CHECKPOINT")
+}
+
+// expectStandardSetup checks that no operation or hint has left the seed with weaker servers.
+func (s *site) expectStandardSetup() {
+	s.t.Helper()
+
+	s.expectValue("walreceiver", "SELECT coalesce(max(application_name), '') FROM pg_stat_replication WHERE sync_state = 'sync'")
+
+	for _, p := range s.pipelines() {
+		if replicas := p.readStreamInfo().Config.Replicas; replicas != 3 {
+			s.failf("stream %s has %d replicas, want 3", p.stream, replicas)
+		}
+	}
 }
 
 // prepare creates what has to exist before the first setup.
@@ -223,23 +272,4 @@ func (s *subscriber) expectEveryRow() {
 	}
 
 	s.unread = 0
-}
-
-// limits are the rounds that docs/limitations.md names as limits, and that are therefore not drawn.
-var limits = [][]string{
-	// "A renamed table is followed only until it is replaced."
-	{"rename the table", "rebuild the table"},
-	{"rename the table", "recreate the table"},
-
-	// "Two kinds of damage need the steps of both." These can take more than five.
-	{"delete the stream", "rebuild the table"},
-	{"delete the stream", "recreate the table"},
-	{"rebuild the table", "delete the stream"},
-	{"recreate the table", "delete the stream"},
-}
-
-func (r round) isLimit() bool {
-	hasName := func(o operation, name string) bool { return o.name == name }
-
-	return slices.ContainsFunc(limits, func(names []string) bool { return slices.EqualFunc(r, names, hasName) })
 }

@@ -13,13 +13,7 @@ import (
 )
 
 // This part of the oracle looks at the stream and the table. While an outbox is damaged, an event needs a message or
-// a row. Once it is green, a row does not suffice: the event needs a message, or one of these explanations:
-//
-//   - An operator has purged it.
-//   - An incident covers it, and its row was gone when the message was destroyed.
-//   - An operator has accepted, discarded or erased it.
-//   - Its row was gone when an operator deleted its message.
-//   - Its row had been pruned when its stream was deleted.
+// a row. Once it is green, a row does not suffice: the event needs a message, or an exemption.
 
 // rowRetention is short enough for most rows to be gone by the next round.
 const rowRetention = "3s"
@@ -59,21 +53,32 @@ func (p *pipeline) expectStored(entries []*journalEntry) {
 		hasMessage[message.number] = true
 	}
 
-	absent := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool {
-		return e.fate != committed || hasMessage[e.number] || e.isPurged || e.coveredBy != ""
-	})
+	var absent []*journalEntry
+
+	for _, entry := range entries {
+		switch {
+		case entry.fate != committed || hasMessage[entry.number]:
+		case entry.isPurged:
+			p.exempt(byPurge, entry)
+		case entry.mayBeAbsent != nil:
+			p.exempt(entry.mayBeAbsent, entry)
+		default:
+			absent = append(absent, entry)
+		}
+	}
+
 	if len(absent) > 0 {
 		p.site.failf("outbox %s is green, but %d events have no message, and %d of them no row: %v",
 			p.slot, len(absent), len(p.withoutRows(absent)), absent[:min(len(absent), 10)])
 	}
 
-	if p.setup.isStandard() {
+	if p.setup.isStandard {
 		p.expectOnce(stored, p.entries())
 	}
 }
 
-// withoutRows returns the committed events among these that the table does not have.
-func (p *pipeline) withoutRows(entries []*journalEntry) []*journalEntry {
+// readRows returns the numbers of the events that the table has, as text.
+func (p *pipeline) readRows() map[string]bool {
 	p.tb.Helper()
 
 	const numbersSQL = `SELECT coalesce(%s ->> 'number', '') FROM %s`
@@ -83,28 +88,71 @@ func (p *pipeline) withoutRows(entries []*journalEntry) []*journalEntry {
 		hasRow[number] = true
 	}
 
+	return hasRow
+}
+
+// withoutRows returns the committed events among these that the table does not have.
+func (p *pipeline) withoutRows(entries []*journalEntry) []*journalEntry {
+	p.tb.Helper()
+
+	hasRow := p.readRows()
+
 	return slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool {
 		return e.fate != committed || hasRow[strconv.Itoa(e.number)]
 	})
 }
 
-// notePrunedRows is called only when something is destroyed. So a row that is pruned after its message has been
-// destroyed is not marked, and no incident can explain that.
-func (p *pipeline) notePrunedRows() {
-	for _, entry := range p.withoutRows(p.entries()) {
-		if !entry.isRowDeleted {
-			entry.isPruned = true
+// resolveDoubts finds the events that PostgreSQL has committed without confirming it, so that they have to arrive too.
+// That happens if the primary stops while a commit waits for the standby server.
+func (p *pipeline) resolveDoubts() {
+	p.tb.Helper()
+
+	inDoubtEntries := slices.DeleteFunc(p.entries(), func(e *journalEntry) bool { return e.fate != inDoubt || e.commitRank == 0 })
+	if len(inDoubtEntries) == 0 {
+		return
+	}
+
+	hasRow := p.readRows()
+
+	for _, entry := range inDoubtEntries {
+		if hasRow[strconv.Itoa(entry.number)] {
+			entry.fate = committed
 		}
 	}
 }
 
-// noteDestroyedMessages lets the events be published again whose messages an operation has destroyed.
-func (p *pipeline) noteDestroyedMessages() {
-	p.waitForRunningPrunes()
-	p.notePrunedRows()
+// notePrunedRows returns the events whose rows have been pruned since its last call. It is called only when something
+// is destroyed. So a row that is pruned after its message has been destroyed is not marked, and no incident can
+// explain that.
+func (p *pipeline) notePrunedRows() (pruned []*journalEntry) {
+	for _, entry := range p.withoutRows(p.entries()) {
+		if !entry.hasNoRow() {
+			entry.isPruned = true
+			pruned = append(pruned, entry)
+		}
+	}
 
-	if p.setup.isStandard() {
-		p.consumer.noteDestroyed(p.readStored())
+	return pruned
+}
+
+// noteRowsOfDestroyedMessages follows an operation that has destroyed messages, and notes which rows are gone too.
+func (p *pipeline) noteRowsOfDestroyedMessages() {
+	p.notePrunedRows()
+	p.waitForRunningPrunes()
+
+	prunedLate := p.notePrunedRows()
+	if len(prunedLate) == 0 {
+		return
+	}
+
+	stored := p.readStored()
+
+	for _, entry := range prunedLate {
+		hasMessage := slices.ContainsFunc(stored, func(a arrival) bool { return a.number == entry.number })
+
+		if !hasMessage && !entry.isPurged {
+			p.exempt(byRunningPrune, entry)
+		}
 	}
 }
 
@@ -146,12 +194,12 @@ func (s *site) allowPurgedEvents(lastSequence uint64) {
 
 // allowPrunedEvents follows the deletion of the stream. Its successor gets only the rows that remain, and no
 // incident names the others.
-func (s *site) allowPrunedEvents() {
+func (s *site) allowPrunedEvents(by *exemption) {
 	allowed := 0
 
 	for _, entry := range s.orders.entries() {
-		if entry.isPruned && entry.coveredBy == "" && !entry.isPurged {
-			entry.coveredBy = "the deletion of its stream"
+		if entry.isPruned && entry.mayBeAbsent == nil && !entry.isPurged {
+			entry.mayBeAbsent = by
 			allowed++
 		}
 	}
@@ -160,8 +208,8 @@ func (s *site) allowPrunedEvents() {
 	s.orders.noteNeighborsOfPrunedEvents()
 }
 
-// noteNeighborsOfPrunedEvents allows for a limit in docs/limitations.md. A receipt records only that some of its rows were
-// pruned, so an incident does not name those that others have deleted.
+// noteNeighborsOfPrunedEvents marks the deleted rows that an incident may leave out. A receipt records only that some
+// of its rows were pruned, so an incident does not name those that others have deleted.
 func (p *pipeline) noteNeighborsOfPrunedEvents() {
 	journal := p.entries()
 	arrivals := p.consumer.inStreamOrder()
