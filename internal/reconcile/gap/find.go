@@ -64,8 +64,9 @@ func (b Baseline) find(ctx context.Context, s search) (Rows, error) {
 
 // Find returns the undelivered rows of a scope, for a command. An unusable slot is no error, but sets
 // [Rows.NeedsSlot]. If stream is not nil, a message counts as a delivery even without its receipt.
+// A decision publishes the rows in order among the events of the slot.
 func (b Baseline) Find(ctx context.Context, scope Scope, stream continuity.Stream) (Rows, error) {
-	return b.find(ctx, search{scope: scope, readSlot: readSlotIfUsable, stream: stream})
+	return b.find(ctx, search{scope: scope, readSlot: readSlotAndRanges, stream: stream})
 }
 
 // FindBackfill returns the undelivered rows of the whole table, whether or not they have been reported.

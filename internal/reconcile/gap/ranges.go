@@ -20,8 +20,26 @@ func (c *comparison) readHeldSlot(ctx context.Context, fromLSN pglogrepl.LSN) er
 	if isBroken(err) {
 		err = c.peekBrokenSlot(ctx, fromLSN)
 	}
-	if err != nil || c.pending.count == 0 {
+	if err != nil {
 		return err
+	}
+
+	return c.findRanges(ctx)
+}
+
+// readSlotAndRanges is like readSlotIfUsable, but also finds out where the missed rows belong among the events.
+func readSlotAndRanges(ctx context.Context, c *comparison) error {
+	if err := readSlotIfUsable(ctx, c); err != nil {
+		return err
+	}
+
+	return c.findRanges(ctx)
+}
+
+// findRanges places the missed rows among the events that the slot holds, if there are any.
+func (c *comparison) findRanges(ctx context.Context) error {
+	if c.pending.count == 0 {
+		return nil
 	}
 
 	if _, err := outboxtable.Join(ctx, c.conn, c.table.SQL(missedRangesSQL), []any{maxMissedRanges}, &c.ranges); err != nil {

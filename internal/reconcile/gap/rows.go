@@ -140,10 +140,13 @@ func (r Rows) enqueue(ctx context.Context, decided Decision) error {
 		return err
 	}
 
-	for i, current := range r.ranges {
+	// The rows of a reported gap can precede the first range.
+	ranges := append([]missedRange{{}}, r.ranges...)
+
+	for i, current := range ranges {
 		end := int64(math.MaxInt64)
-		if i+1 < len(r.ranges) {
-			end = r.ranges[i+1].First
+		if i+1 < len(ranges) {
+			end = ranges[i+1].First
 		}
 
 		request := decided.Request

@@ -30,6 +30,11 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.insert("older", 2)
 			missByChangingPublication(o)
 		}},
+		"recover during a backlog": {skip: func(o *outbox) {
+			o.insert("older", 2)
+			missByChangingPublication(o)
+			o.succeed("recover")
+		}},
 		"publication changed twice during a backlog": {skip: func(o *outbox) {
 			for _, aggregate := range []string{"first", "second"} {
 				o.exec("ALTER PUBLICATION " + o.slot + " SET (publish = '')")
