@@ -1,0 +1,73 @@
+package repair
+
+import (
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/e2e"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestNewerEventsWaitForAFreeSlot(t *testing.T) {
+	t.Parallel()
+
+	const takeFreeSlotsSQL = `
+		SELECT pg_create_physical_replication_slot('other' || n)
+		FROM generate_series(1, current_setting('max_replication_slots')::int - 1) n`
+
+	o := e2e.NewOutboxOn(t, testenv.CopyPostgres(t, map[string]string{"max_replication_slots": "3"}), testenv.SharedNATS(t))
+	o.DeliverAndStop("before", 2)
+
+	e2e.SkipByAdvancingSlot(o)
+	o.Insert("after", 2)
+	o.Exec(takeFreeSlotsSQL)
+
+	o.Start().WaitFailed()
+	o.WaitVerdict("server-slots", e2e.ExitOperator)
+	o.ExpectStored(o.IDsOf("before")...)
+
+	o.Exec("SELECT pg_drop_replication_slot('other1')")
+	o.DeliverAll()
+	o.ExpectAll()
+}
+
+func TestNewerEventsWaitForTheSearch(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := e2e.NewOutbox(t, testenv.SharedNATS(t))
+	o.DeliverAndStop("before", 2)
+
+	e2e.SkipByAdvancingSlot(o)
+	o.Insert("after", 2)
+
+	// The search waits for the lock that a repair takes.
+	repair := o.Connect()
+	e2e.ExecInSession(t, repair, "SELECT pg_advisory_lock(hashtext('outbox-cdc recover'), hashtext($1::text))", o.Slot)
+
+	o.StartStreaming()
+	o.ExpectValue("true", "SELECT coalesce(leader ->> 'is_searching', '') FROM outbox_cdc.outbox_source")
+	o.WaitVerdict("auditing", e2e.ExitOK)
+	o.ExpectStored(o.IDsOf("before")...)
+
+	e2e.ExecInSession(t, repair, "SELECT pg_advisory_unlock_all()")
+	o.DeliverAll()
+	o.ExpectAll()
+}
+
+// The search fails where the leader will. That must not keep the leader from publishing what the slot can deliver.
+func TestMissedRowsPrecedeAnUndecodableRow(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := e2e.NewOutbox(t, testenv.SharedNATS(t), e2e.InEncoding("WIN1252"))
+	o.DeliverAndStop("before", 2)
+
+	e2e.SkipByAdvancingSlot(o)
+	o.Insert("decodable", 2)
+	deliverable := o.Rows()
+
+	o.InsertUnconvertible()
+
+	expectUndecodable(o, o.Start())
+	o.ExpectStored(deliverable...)
+}
