@@ -36,7 +36,7 @@ func (s *site) discardRefusedEvent() {
 	}
 
 	refused.isDiscarded = true
-	refused.coveredBy = "a discard"
+	refused.mayBeAbsent = byDiscard
 
 	s.Exec(fmt.Sprintf(correctSQL, p.Table, p.payloadColumn, p.idColumn, refused.id))
 	s.getToGreen()
@@ -47,28 +47,15 @@ func (s *site) discardRefusedEvent() {
 func (s *site) writeRefusedEvent() (refused *journalEntry) {
 	conn := s.Connect()
 
-	commit := func(eventType string, paddingBytes int) *journalEntry {
-		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, eventType, paddingBytes)
-		if err == nil {
-			err = s.producer.commitEvent(s.t.Context(), entry, tx)
-		}
-
-		if err != nil {
-			s.t.Fatal(err)
-		}
-
-		return entry
-	}
-
 	s.producer.paused(func() {
 		for strconv.Itoa(len(s.orders.journal)%aggregates) != replayedAggregate {
-			commit("placed", 0)
+			s.orders.mustCommitEvent(conn, "placed", 0)
 		}
 
 		if s.isSubjectUpdated || s.random.IntN(4) == 0 {
-			refused = commit("placed", beyondMaxPayload)
+			refused = s.orders.mustCommitEvent(conn, "placed", beyondMaxPayload)
 		} else {
-			refused = commit(deniedType, 0)
+			refused = s.orders.mustCommitEvent(conn, deniedType, 0)
 		}
 	})
 

@@ -31,6 +31,11 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.Insert("older", 2)
 			e2e.MissByChangingPublication(o)
 		}},
+		"recover during a backlog": {skip: func(o *e2e.Outbox) {
+			o.Insert("older", 2)
+			e2e.MissByChangingPublication(o)
+			o.Succeed("recover")
+		}},
 		"publication changed twice during a backlog": {skip: func(o *e2e.Outbox) {
 			for _, aggregate := range []string{"first", "second"} {
 				o.Exec("ALTER PUBLICATION " + o.Slot + " SET (publish = '')")
