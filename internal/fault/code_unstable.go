@@ -49,6 +49,7 @@ const (
 // Codes that concern the publication.
 const (
 	CodePublicationOK        Code = "publication-ok"
+	CodePublicationChanged   Code = "publication-changed"
 	CodePublicationColumns   Code = "publication-columns"
 	CodePublicationMissing   Code = "publication-missing"
 	CodePublicationPublish   Code = "publication-publish"

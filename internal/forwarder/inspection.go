@@ -115,7 +115,7 @@ func (c inspections) faultSince(at time.Time, used definition.Outbox) error {
 }
 
 // errPublicationChanged ends a session whose slot may be missing rows.
-var errPublicationChanged = fault.NewTransient("the publication or the type of the event ID has changed", "", nil)
+var errPublicationChanged = &fault.Error{Class: fault.Transient, Code: fault.CodePublicationChanged, What: "the publication or the type of the event ID has changed"}
 
 // checkRelation is called when the slot describes a table, which it does before the first row after
 // any change of the table or the publication.

@@ -35,16 +35,18 @@ func TestNewerEventsWaitForTheSearch(t *testing.T) {
 	t.Parallel()
 
 	o := e2e.NewOutbox(t, testenv.SharedNATS(t))
-	o.DeliverAndStop("before", 2)
-
-	e2e.SkipByAdvancingSlot(o)
-	o.Insert("after", 2)
+	o.StartStreaming()
+	o.Insert("before", 2)
+	o.DeliverAll()
 
 	// The search waits for the lock that a repair takes.
 	repair := o.Connect()
 	e2e.ExecInSession(t, repair, "SELECT pg_advisory_lock(hashtext('outbox-cdc recover'), hashtext($1::text))", o.Slot)
 
-	o.StartStreaming()
+	// The change ends the leader's session, and that failure must not outlast the start of the next one.
+	e2e.MissByChangingPublication(o)
+	o.Insert("after", 2)
+
 	o.ExpectValue("true", "SELECT coalesce(leader ->> 'is_searching', '') FROM outbox_cdc.outbox_source")
 	o.WaitVerdict("auditing", e2e.ExitOK)
 	o.ExpectStored(o.IDsOf("before")...)
@@ -52,6 +54,23 @@ func TestNewerEventsWaitForTheSearch(t *testing.T) {
 	e2e.ExecInSession(t, repair, "SELECT pg_advisory_unlock_all()")
 	o.DeliverAll()
 	o.ExpectAll()
+}
+
+func TestSearchNamesTheLimitOfTemporaryFiles(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	// The backlog is larger than the memory of the search.
+	const backlogSQL = `SELECT outbox_append('order', 'after', 'placed', to_jsonb(repeat('x', 500000))) FROM generate_series(1, 150)`
+
+	o := e2e.NewOutbox(t, testenv.SharedNATS(t))
+	o.DeliverAndStop("before", 2)
+
+	e2e.SkipByAdvancingSlot(o)
+	o.Exec(backlogSQL)
+	o.SetDatabase("temp_file_limit", "1024")
+
+	o.Start().ExpectFailed("temp_file_limit", "SET temp_file_limit")
 }
 
 // The search fails where the leader will. That must not keep the leader from publishing what the slot can deliver.
