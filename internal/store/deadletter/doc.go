@@ -7,7 +7,7 @@
 // aggregate, from the rows or from their copies (retry.go).
 //
 // A row stays open until its event has a receipt, a new dead letter or an incident, or is discarded. From
-// then on, the ledger says what has become of the event, and retention removes the copy (prune.go).
+// then on, the ledger says what has become of the event, and retention removes the copy (see [Prune]).
 //
 // All outboxes of a schema share the table, and each function sees only the rows of one source. The
 // column source has the form "<system identifier>/<name>". Most statements compare only the name,
