@@ -416,8 +416,6 @@ func (w *world) resolveAll() {
 // checkAggregateOrder is called when the stream stores the event of a row. The earlier events of its aggregate must
 // be there already, unless an exemption applies.
 func (w *world) checkAggregateOrder(row string) {
-	w.wasPublished[row] = true
-
 	aggregateID := w.aggregateIDs[row]
 	if aggregateID == "" || w.lostInFailover[row] {
 		return

@@ -3,6 +3,7 @@ package forwarder
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -152,8 +153,23 @@ func (w *world) reasonToWait(e simEvent) *exemption {
 }
 
 func TestSimulatorFindsAnOvertakenMissedRow(t *testing.T) {
-	expectViolation(t, missedRowsFirst, func(w *world) { w.withoutCertainty = true })
-	expectViolation(t, aggregateOrder, func(w *world) { w.withoutCertainty = true })
+	violations, log := simulate(t, 1, func(w *world) {
+		w.withoutCertainty = true
+
+		former := w.startProcess()
+		w.wait(time.Second)
+		w.missBetweenLeaders(former, ledger.Certain)
+
+		w.postgres.hasNoFreeSlot = true
+		w.startProcess()
+		w.wait(time.Minute)
+	})
+
+	for _, broken := range []invariant{missedRowsFirst, aggregateOrder} {
+		if !slices.ContainsFunc(violations, func(v violation) bool { return v.invariant == broken }) {
+			t.Errorf("%q holds although the leader has given up its search:\n%s", broken, log)
+		}
+	}
 }
 
 // missBetweenLeaders ends the leader, lets the slot miss a row, and commits a newer one of the same aggregate.
