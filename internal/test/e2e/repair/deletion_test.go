@@ -102,7 +102,9 @@ func TestInvisibleRowIsNoDeletionDuringRecover(t *testing.T) {
 
 	recovery, release := holdRecover(o)
 	o.CreateSlot()
-	o.StartStreaming("--wait-for-standby=false")
+
+	// A leader that recovers missed rows would wait for the command.
+	o.StartStreaming("--wait-for-standby=false", "--recover=false")
 
 	producer := o.Begin("SET synchronous_commit = on; SELECT outbox_append('order', '1', 'placed', '{}')")
 	committed := make(chan error, 1)

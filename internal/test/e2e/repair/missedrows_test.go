@@ -39,8 +39,9 @@ func TestNewerEventsWaitForTheSearch(t *testing.T) {
 	o.Insert("before", 2)
 	o.DeliverAll()
 
-	// The search waits for the lock that a repair takes.
+	// The search waits for what seems to be a running repair.
 	repair := o.Connect()
+	e2e.ExecInSession(t, repair, "SET application_name = 'outbox-cdc recover'")
 	e2e.ExecInSession(t, repair, "SELECT pg_advisory_lock(hashtext('outbox-cdc recover'), hashtext($1::text))", o.Slot)
 
 	// The change ends the leader's session, and that failure must not outlast the start of the next one.
