@@ -182,8 +182,8 @@ func (db *simPostgres) insertDeadLetter(e deadletter.Entry) {
 
 	db.world.wasSetAside[d.row.name] = true
 
-	// An event that a rollback has taken from the stream, and that cannot be published
-	// again, takes its turn behind the rows that are open already.
+	// An event that a rollback has taken from the stream, and that cannot be published again, takes its turn
+	// behind the rows that are open already.
 	followsDeadLetter := slices.ContainsFunc(db.deadLetters, func(other *simDeadLetter) bool {
 		return other.key == d.key && other.position.Compare(d.position) < 0 && (other.resolvedLSN == 0 || db.world.wasDiscarded[other.row.name])
 	})
