@@ -306,3 +306,43 @@ func TestStaleSlotLetsNoRecoveryPassAHold(t *testing.T) {
 		w.checkConvergence()
 	})
 }
+
+// Rows have been queued as missed, and the slot then returns to a position before their commits.
+func TestReturningSlotRepeatsNoRecoveredRow(t *testing.T) {
+	for name, startAndMoveBack := range map[string]func(*world){
+		"failover before any leader has seen the slot": func(w *world) {
+			w.postgres.promoteWithStaleSlot()
+			w.startProcess()
+		},
+		"restart while the recovery waits for the standby server": func(w *world) {
+			w.postgres.addSynchronousStandby(0).stoppedUntil = time.Now().Add(20 * time.Second)
+			w.startProcess()
+			w.wait(10 * time.Second)
+			w.postgres.restart()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, func(w *world, former *process) {
+				w.useUUIDs()
+				former.stop()
+				w.wait(10 * time.Second)
+
+				w.commitTo("1", "first")
+				w.commitTo("1", poisonSuffix)
+				w.commitTo("1", "held")
+				w.postgres.advanceSlot()
+
+				if rows := w.recoverGap(); rows != 3 {
+					w.t.Errorf("the gap has %d rows, want 3", rows)
+				}
+
+				startAndMoveBack(w)
+				w.wait(time.Minute)
+
+				w.resolveAll()
+				w.wait(time.Minute)
+				w.checkConvergence()
+			})
+		})
+	}
+}

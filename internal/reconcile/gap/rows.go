@@ -130,9 +130,18 @@ func (r Rows) record(ctx context.Context, decided Decision) error {
 	return w.ledger.Source.ForgetAuditCursor(ctx)
 }
 
-// enqueue writes the requests for the rows that a decision publishes.
+// enqueue writes the requests for the rows that a decision publishes, and records how far the slot has got.
 func (r Rows) enqueue(ctx context.Context, decided Decision) error {
-	queue := r.base.workspace.ledger.Queue
+	if r.CountEvents(decided).Queued == 0 {
+		return nil
+	}
+
+	w := r.base.workspace
+	queue := w.ledger.Queue
+
+	if err := w.ledger.Source.RecordRecovery(ctx, w.outbox.Slot); err != nil {
+		return err
+	}
 
 	if len(r.ranges) == 0 {
 		_, err := queue.Enqueue(ctx, decided.Request, r.candidates.ids(decided.Publish...))

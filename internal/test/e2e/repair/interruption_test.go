@@ -90,6 +90,31 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 	}
 }
 
+// A crash can undo an advance, because PostgreSQL may not save the slot's position until the next checkpoint.
+func TestUndoneAdvanceRepeatsNoRecoveredRow(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const copySlotSQL = "SELECT pg_copy_logical_replication_slot($1, $2)::text"
+
+	o := e2e.NewOutbox(t, testenv.SharedNATS(t))
+	o.DeliverAndStop("before", 2)
+	o.Query(copySlotSQL, o.Slot, o.Slot+"_saved")
+
+	deadLetter := o.InsertEvent("skipped", "{}", "invalid subject")
+	o.Insert("skipped", 2)
+	o.AdvanceSlot()
+	o.ExpectRecover(e2e.Recovered{Queued: 3})
+
+	o.DropSlot()
+	o.Query(copySlotSQL, o.Slot+"_saved", o.Slot)
+
+	o.StartStreaming()
+	o.DeliverAllButDeadLetters()
+	o.ExpectDeadLetters(deadLetter)
+	o.ExpectValue("3", "SELECT count(*)::text FROM "+e2e.DeadLetterTable)
+}
+
 func TestBacklogOfADroppedTableArrivesFirst(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
