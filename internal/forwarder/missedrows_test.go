@@ -307,6 +307,29 @@ func TestStaleSlotLetsNoRecoveryPassAHold(t *testing.T) {
 	})
 }
 
+// An audit takes the events of the stale slot for pending ones, although the next leader omits them.
+func TestAuditOfAStaleSlotEndsNoInterruption(t *testing.T) {
+	runScenario(t, func(w *world, former *process) {
+		db := w.postgres
+		w.missBetweenLeaders(former, ledger.Certain)
+
+		db.hasNoFreeSlot = true
+		leader := w.startProcess()
+		w.wait(10 * time.Second)
+		leader.kill()
+
+		db.promoteWithStaleSlot()
+		db.hasNoFreeSlot = false
+
+		// This is the audit of a session that has not noticed the failover yet.
+		w.audit()
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
+
 // Rows have been queued as missed, and the slot then returns to a position before their commits.
 func TestReturningSlotRepeatsNoRecoveredRow(t *testing.T) {
 	for name, startAndMoveBack := range map[string]func(*world){
