@@ -434,7 +434,7 @@ func (w *world) checkAggregateOrder(row string) {
 			continue
 		}
 
-		if !w.allows(w.reasonToWait(e)) && !w.allows(w.lostTurns[row]) {
+		if !w.allows(w.reasonToWait(e)) {
 			w.violate(aggregateOrder, "row %s has overtaken row %s", row, e.name)
 
 			return

@@ -30,7 +30,7 @@ var (
 	blockedRefill = newExemption("a lost message cannot be published again at once", guaranteesPage,
 		"If such an event has to be held or becomes a dead letter, it can follow later events of its aggregate")
 	discardedEvent = newExemption("the event was discarded", guaranteesPage,
-		"you replay it by its ID, or a failover undoes your `discard` command")
+		"When you retry or discard the dead letter, the held events follow in order")
 
 	repeatedInDoubt = newExemption("an event in doubt is published again", guaranteesPage,
 		"The forwarder then publishes that event and the later ones again, in order")

@@ -9,7 +9,8 @@ import (
 )
 
 // exemption is a case in which the test accepts less than each event once and in commit order, or in which it
-// takes a precaution. TestExemptionsQuoteTheDocumentation checks that the page has the phrase.
+// takes a precaution. TestExemptionsQuoteTheDocumentation checks that the page has the phrase. In the standard setup,
+// the page must be guarantees.md.
 type exemption struct {
 	name   string
 	page   string
@@ -22,22 +23,22 @@ var (
 		"events that an operator has given up, for example with `dead-letter discard`"}
 	byAccept = &exemption{"accept", "docs/guarantees.md",
 		"The only exceptions are events that an operator has given up"}
-	byErasure = &exemption{"erasure", "docs/guides/delete-old-events.md",
-		"To remove an event permanently, for example under data protection law, delete its row and then its message."}
-	byPurge = &exemption{"purge", "docs/limitations.md",
-		"Nothing is reported, because this looks the same as normal expiry."}
-	byOnlyCopyDeleted = &exemption{"only-copy-deleted", "docs/limitations.md",
-		"If the row is already deleted, no copy is left, and `verify` reports nothing."}
-	byReportedLoss = &exemption{"reported-loss", "docs/limitations.md",
-		"Only events that still have a row can be published again."}
-	byPrunedAndStreamDeleted = &exemption{"pruned-and-stream-deleted", "docs/limitations.md",
-		"The older events are not reported as lost."}
-	byPrunedAndBackupPurged = &exemption{"pruned-and-backup-purged", "docs/limitations.md",
-		"The same applies if you restore a backup of the stream and purge it before the forwarder has repaired it"}
-	byRunningPrune = &exemption{"running-prune", "docs/limitations.md",
-		"If messages disappear while retention is running, it can still delete the rows whose messages it has just read."}
-	byPrunedNeighbor = &exemption{"pruned-neighbor", "docs/limitations.md",
-		"the report can also omit events that were delivered within a few seconds of an event whose row retention has deleted"}
+	byErasure = &exemption{"erasure", "docs/guarantees.md",
+		"A message that you purge or [erase](guides/delete-old-events.md#erase-an-event) stays removed."}
+	byPurge = &exemption{"purge", "docs/guarantees.md",
+		"If a message expires or is purged before a consumer reads it, that consumer misses the event"}
+	byOnlyCopyDeleted = &exemption{"only-copy-deleted", "docs/guarantees.md",
+		"If you delete a message or the stream, or restore a backup of the stream, an event can return only while its row exists."}
+	byReportedLoss = &exemption{"reported-loss", "docs/guarantees.md",
+		"an event can return only while its row exists"}
+	byPrunedAndStreamDeleted = &exemption{"pruned-and-stream-deleted", "docs/guarantees.md",
+		"An event that has neither a message nor a row is not always reported as lost."}
+	byPrunedAndBackupPurged = &exemption{"pruned-and-backup-purged", "docs/guarantees.md",
+		"An event that has neither a message nor a row is not always reported as lost."}
+	byRunningPrune = &exemption{"running-prune", "docs/guarantees.md",
+		"A run of retention that is in progress can still delete that row."}
+	byPrunedNeighbor = &exemption{"pruned-neighbor", "docs/guarantees.md",
+		"An event that has neither a message nor a row is not always reported as lost."}
 )
 
 // An event may be published again.
@@ -46,12 +47,12 @@ var (
 		"An event is stored a second time only through `outbox-cdc replay`"}
 	byRebuiltStream = &exemption{"rebuilt-stream", "docs/guarantees.md",
 		"`outbox-cdc recover` rebuilds the stream from the rows that you have kept."}
-	byRestoredStream = &exemption{"restored-stream", "docs/limitations.md",
-		"The forwarder republishes the events that are newer than the backup."}
-	byEarlyPurge = &exemption{"early-purge", "docs/limitations.md",
-		"If the messages are gone too, no record of their delivery is left, and the forwarder publishes the events again."}
-	byEarlyDeletion = &exemption{"early-deletion", "docs/limitations.md",
-		"If the forwarder has not yet recorded the delivery, a crash or a failover can nevertheless cause the event to be published again."}
+	byRestoredStream = &exemption{"restored-stream", "docs/guarantees.md",
+		"The events that are newer than a restored backup of the stream are published again."}
+	byEarlyPurge = &exemption{"early-purge", "docs/guarantees.md",
+		"If you remove a message before the forwarder has recorded its delivery, its event can be published again."}
+	byEarlyDeletion = &exemption{"early-deletion", "docs/guarantees.md",
+		"If you remove a message before the forwarder has recorded its delivery, its event can be published again."}
 )
 
 // An event may follow one that was committed later.
@@ -70,16 +71,16 @@ var (
 var (
 	byRestoredDatabase = &exemption{"restored-database", "docs/guarantees.md",
 		"Restoring a database backup also orphans events, with any kind of replication."}
-	byFalseIncident = &exemption{"false-incident", "docs/limitations.md",
-		"`status` can report an incident although no event is lost"}
+	byFalseIncident = &exemption{"false-incident", "docs/guarantees.md",
+		"If you erase the newest event, and the slot is lost before the next one is delivered, `status` can wrongly report a loss."}
 	byEmptiedTable = &exemption{"emptied-table", "docs/limitations.md",
 		"If the new table does not have the rows that were delivered last, `status` warns that events may be lost."}
 )
 
 // An operation takes a precaution, or is left out.
 var (
-	byRenamedTable = &exemption{"renamed-table", "docs/limitations.md",
-		"Make one change at a time. Run `outbox-cdc wait` before each change, and follow the hints of `status` afterward."}
+	byRenamedTable = &exemption{"renamed-table", "docs/guarantees.md",
+		"undelivered events can be lost unless you run `outbox-cdc wait` in between"}
 	bySharedStreamRestore = &exemption{"shared-stream-restore", "docs/limitations.md",
 		"Stop the forwarders before you restore or replace the stream."}
 	bySharedStreamExpiry = &exemption{"shared-stream-expiry", "docs/limitations.md",
@@ -96,6 +97,10 @@ type exemptionUse struct {
 
 // exempt records that an exemption has decided a result. The oracle checks an event many times, which counts once.
 func (p *pipeline) exempt(by *exemption, subject any) {
+	if p.setup.isStandard && by.page != "docs/guarantees.md" {
+		p.site.failf("outbox %s needs the exemption %s for %v, which the guarantees do not list", p.Slot, by.name, subject)
+	}
+
 	p.site.exemptionUses[exemptionUse{by, fmt.Sprint(p.Slot, " ", subject)}] = true
 }
 

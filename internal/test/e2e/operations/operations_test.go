@@ -19,11 +19,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// The files operations*_test.go are one test. A seed chooses a setup (operationssetup) and a sequence of
-// operations (operationstable, operationsnats, operationsdiscard). After each round, someone on call follows the hints
-// (operationsoncall), and the oracle compares what the producer has committed with what a consumer has received
-// (operationsoracle), and with what the stream still has (operationsstored). It accepts only the
-// exceptions that the documentation describes (operationsexemptions).
+// This package is one test. A seed chooses a setup (setup_test.go) and a sequence of operations (table_test.go,
+// nats_test.go, discard_test.go). After each round, someone on call follows the hints (oncall_test.go). The oracle then
+// compares what the producer has committed with what a consumer has received (oracle_test.go), and with what the stream
+// still has (stored_test.go). It accepts only the exceptions that the documentation describes (exemptions_test.go).
 
 const operationsPerSeed = 10
 

@@ -192,6 +192,12 @@ func excuseRepetition(first, second arrival, entry *journalEntry) *exemption {
 // exemption applies to these two.
 func (p *pipeline) expectInOrder(arrivals []arrival, journal []*journalEntry) {
 	p.TB.Helper()
+	p.expectInOrderUnless(arrivals, journal, func(_, _ arrival) bool { return false })
+}
+
+// expectInOrderUnless is like expectInOrder, but leaves out the pairs of messages that another check covers.
+func (p *pipeline) expectInOrderUnless(arrivals []arrival, journal []*journalEntry, isCovered func(newer, older arrival) bool) {
+	p.TB.Helper()
 
 	var predecessors []arrival
 
@@ -206,7 +212,7 @@ func (p *pipeline) expectInOrder(arrivals []arrival, journal []*journalEntry) {
 
 		for _, predecessor := range predecessors {
 			newer := journal[predecessor.number]
-			if newer.commitRank < entry.commitRank {
+			if newer.commitRank < entry.commitRank || isCovered(predecessor, received) {
 				continue
 			}
 

@@ -75,7 +75,26 @@ func (p *pipeline) expectStored(entries []*journalEntry) {
 
 	if p.setup.isStandard {
 		p.expectOnce(stored, p.entries())
+		p.expectReturnedInOrder(stored, p.entries())
 	}
+}
+
+// expectReturnedInOrder checks the events that have been published again after the stream had lost them. Two events may be out
+// of commit order only if they first arrived that way, which expectInOrder checks, or if an exemption applies now.
+func (p *pipeline) expectReturnedInOrder(stored []arrival, journal []*journalEntry) {
+	p.TB.Helper()
+
+	firstArrival := map[int]int{}
+	for i, received := range slices.Backward(p.consumer.inStreamOrder()) {
+		firstArrival[received.number] = i
+	}
+
+	p.expectInOrderUnless(stored, journal, func(newer, older arrival) bool {
+		newerIndex, hasNewer := firstArrival[newer.number]
+		olderIndex, hasOlder := firstArrival[older.number]
+
+		return !hasNewer || !hasOlder || newerIndex < olderIndex
+	})
 }
 
 // readRows returns the numbers of the events that the table has, as text.

@@ -44,8 +44,8 @@ var messageLosses = []operation{
 	{"erase an event", (*site).eraseSomeEvent, needsNATS},
 }
 
-// nonstandardOperations lose what the standard setup requires to be kept: confirmed commits, acknowledged messages,
-// or rows. Only the other setups draw them.
+// nonstandardOperations are failures that the requirements of the standard setup rule out, and the loss of all rows.
+// Only the other setups draw them.
 var nonstandardOperations = []operation{
 	{"fail over to a lagging standby", (*site).failOverWithLag, nil},
 	{"roll back the streams", (*site).rollBackStreams, needsNATS},
