@@ -18,7 +18,7 @@ func BenchmarkHolds(b *testing.B) {
 			subject := newFixture(b, backlogs, condition{workload: defective})
 			reference := newFixture(b, backlogs, condition{workload: ordinary})
 
-			results := takeTurns(runCount(b), []string{string(d), "backlog"}, func(name string) figures {
+			results := takeTurns(b, runCount(b), []string{string(d), "backlog"}, func(name string) figures {
 				if name == string(d) {
 					return measure(subject, forwarder)
 				}

@@ -1,7 +1,6 @@
 package bench
 
 import (
-	"math/rand/v2"
 	"testing"
 	"time"
 
@@ -20,7 +19,7 @@ func runConditions(b *testing.B, measure func(*fixture, program) figures, condit
 			measure(f, forwarder) // Warms the caches and provides the bare loops' sample.
 
 			programs := append([]program{forwarder}, c.references...)
-			results := takeTurns(runCount(b), withBaseline(programs...), func(p program) figures { return measure(f, p) })
+			results := takeTurns(b, runCount(b), withBaseline(programs...), func(p program) figures { return measure(f, p) })
 			report(b, results, c.targets...)
 		})
 	}
@@ -28,14 +27,18 @@ func runConditions(b *testing.B, measure func(*fixture, program) figures, condit
 
 // takeTurns measures each subject once per round, in random order. A machine's speed drifts, so
 // only figures from the same round are comparable.
-func takeTurns[S ~string](rounds int, subjects []S, measure func(S) figures) []series {
+func takeTurns[S ~string](tb testing.TB, rounds int, subjects []S, measure func(S) figures) []series {
+	tb.Helper()
+
+	random := testenv.Random(tb)
+
 	results := make([]series, len(subjects))
 	for i, subject := range subjects {
 		results[i].name = string(subject)
 	}
 
 	for range rounds {
-		for _, i := range rand.Perm(len(subjects)) {
+		for _, i := range random.Perm(len(subjects)) {
 			results[i].runs = append(results[i].runs, measure(subjects[i]))
 		}
 	}
@@ -136,9 +139,11 @@ func (f *fixture) follow(p program) figures {
 	r.db.exec(f.tb, appendSQL)
 	r.waitStored(1)
 
+	random := testenv.Random(f.tb)
+
 	next := time.Now()
 	for range events {
-		next = next.Add(time.Duration(rand.ExpFloat64() * float64(meanInterval)))
+		next = next.Add(time.Duration(random.ExpFloat64() * float64(meanInterval)))
 		<-time.After(time.Until(next))
 		r.db.exec(f.tb, appendSQL)
 	}

@@ -25,7 +25,7 @@ const (
 func BenchmarkIdle(b *testing.B) {
 	for _, name := range []string{"quiet", "unrelated-writes"} {
 		b.Run(name, func(b *testing.B) {
-			results := takeTurns(1, withBaseline(forwarder), func(p program) figures {
+			results := takeTurns(b, 1, withBaseline(forwarder), func(p program) figures {
 				return newFixture(b, newBacklogs(b), condition{}).idle(p, name != "quiet")
 			})
 

@@ -59,7 +59,7 @@ func benchmarkRecover(b *testing.B) {
 		runs[p].db.exec(b, "ANALYZE")
 	}
 
-	results := takeTurns(runCount(b), programs, func(p program) figures {
+	results := takeTurns(b, runCount(b), programs, func(p program) figures {
 		return figures{recoverTime: runs[p].recoverLostSlot().Seconds(), backlogMemory: memory[p]}
 	})
 	report(b, results, target{backlogMemory, absolute, atMost, 96})

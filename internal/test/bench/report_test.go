@@ -40,9 +40,9 @@ func (s series) values(m metric) []float64 {
 	return values
 }
 
-// summarize returns the median, except for memory, where the worst run decides the limit to set.
+// summarize returns the median, except for memory and for the time of a takeover. Their limits apply to the worst run.
 func (m metric) summarize(values []float64) float64 {
-	if m == peakMemory {
+	if m == peakMemory || m == firstEventTime {
 		return slices.Max(values)
 	}
 	return quantile(values, 0.5)

@@ -21,7 +21,7 @@ const (
 
 // BenchmarkStatus counts what status reads of a large stream that has no deleted messages.
 func BenchmarkStatus(b *testing.B) {
-	results := takeTurns(1, withBaseline(forwarder), func(p program) figures {
+	results := takeTurns(b, 1, withBaseline(forwarder), func(p program) figures {
 		r := newFixture(b, newBacklogs(b), condition{}).newRun(p)
 		r.fillStream(scaled(b, 4_000_000))
 

@@ -55,7 +55,7 @@ func benchmarkTakeover(b *testing.B, written workload, scenario func(*takeover) 
 	f := newFixture(b, newBacklogs(b), condition{workload: written, synchronous: true, replicas: 3})
 	f.backlogs.get(forwarder, f.condition).exec(b, recordInterruptionsSQL)
 
-	results := takeTurns(runCount(b), []program{forwarder}, func(p program) figures {
+	results := takeTurns(b, runCount(b), []program{forwarder}, func(p program) figures {
 		return scenario(&takeover{run: f.newRun(p), backlog: backlog})
 	})
 	enforce(b, results, target{firstEventTime, absolute, atMost, 8})
