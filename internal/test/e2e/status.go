@@ -279,14 +279,13 @@ func (o *Outbox) ExpectListedDeadLetters(want ...string) {
 	}
 }
 
+// waitTimeout replaces the default of wait --timeout, which is too short for a large backlog while other tests are running.
+const waitTimeout = 4 * testenv.Timeout
+
 // DeliverAll waits until everything committed so far is delivered.
 func (o *Outbox) DeliverAll() {
 	o.TB.Helper()
-
-	// The default of --timeout is too short for a large backlog while other tests are running.
-	const timeout = 4 * testenv.Timeout
-
-	o.Run("wait", "--timeout", timeout.String()).WaitExit(0, timeout+testenv.Timeout)
+	o.Run("wait", "--timeout", waitTimeout.String()).WaitExit(0, waitTimeout+testenv.Timeout)
 }
 
 // DeliverAllButLost waits until only the lost events of an open incident are undelivered.
@@ -299,8 +298,8 @@ func (o *Outbox) DeliverAllButLost() {
 func (o *Outbox) DeliverAllButDeadLetters() {
 	o.TB.Helper()
 
-	p := o.Run("wait")
-	p.WaitExit(ExitOperator, 4*testenv.Timeout)
+	p := o.Run("wait", "--timeout", waitTimeout.String())
+	p.WaitExit(ExitOperator, waitTimeout+testenv.Timeout)
 	ExpectContains(o.TB, p.Stderr(), "dead-letter retry")
 }
 

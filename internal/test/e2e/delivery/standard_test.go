@@ -203,7 +203,7 @@ func TestStandardSetupEndsAWaitOnlyAfterDelivery(t *testing.T) {
 
 	s := newStandardOutbox(t)
 	s.Insert("backlog", 40)
-	s.Run("wait", "--timeout", "1s").WaitExit(e2e.ExitFailed, testenv.Timeout)
+	e2e.ExpectError(t, s.Run("wait", "--timeout", "1s"), e2e.ExitFailed, "No forwarder holds the slot", "outbox-cdc start")
 
 	// The rate limit makes the backlog outlast the start of wait.
 	f := s.StartStreaming("--rate", "20")
@@ -214,7 +214,7 @@ func TestStandardSetupEndsAWaitOnlyAfterDelivery(t *testing.T) {
 	// The slot's position does not show that these rows are missing.
 	e2e.SkipByAdvancingSlot(s.Outbox)
 	s.StartStreaming("--recover=false")
-	s.Run("wait").WaitExit(e2e.ExitOperator, 2*testenv.Timeout)
+	e2e.ExpectError(t, s.Run("wait", "--timeout", "1m"), e2e.ExitOperator, ".", "outbox-cdc recover")
 
 	s.Succeed("recover")
 	s.DeliverAll()
