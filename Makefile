@@ -85,12 +85,15 @@ test: ## run the essential tests against real servers, in under 5 minutes; selec
 SLOW_FLAGS ?= -p 3 -parallel 3
 
 .PHONY: test-slow
-test-slow: ## run the tests that test leaves out, except those of test-guides: most that start the binary, and the examples
+test-slow: ## run the tests that test leaves out, except those of test-guides and test-huge: most that start the binary, and the examples
 	@.ci/need pgbouncer
 	@pattern=$$(.ci/slow-tests pattern); \
 	packages=$$(.ci/slow-tests packages | grep -vx $(E2E)/guides | xargs); \
 	TEST_TIMEOUT=40m TEST_FLAGS="$(SLOW_FLAGS) -run $$pattern -skip ^TestHuge" TEST_PACKAGES=$$packages .ci/test
-	@# These take so much memory that tests beside them time out.
+
+# These take so much memory that other tests time out if they run at the same time.
+.PHONY: test-huge
+test-huge: ## test huge rows and transactions, and the memory that they need
 	@TEST_FLAGS='-p 1 -run ^TestHuge' TEST_PACKAGES='$(E2E)/delivery $(E2E)/repair' .ci/test
 
 .PHONY: test-guides
@@ -99,7 +102,7 @@ test-guides: ## run the procedures, runbooks and recipes of docs/guides
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test, test-slow and test-guides together, but with the race detector, which takes about twice as long
+test-race: ## like test, test-slow, test-guides and test-huge together, but with the race detector, which takes about twice as long
 	@.ci/need cc
 	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test
