@@ -136,18 +136,32 @@ func (q Queue) LastPosition(ctx context.Context) (decode.Position, error) {
 	return statedb.DecodePosition(position), err
 }
 
+// deliveredSinceRecoverySQL finds the receipts that were written after a queued recovery, but precede it in position. The
+// recovery is a request, or a refill of events that were once recovered.
+//
+// The limit keeps the result small in the middle of a large refill. It leaves out no message of a former leader,
+// because the recovery of such a row follows the message closely.
 const deliveredSinceRecoverySQL = `
+	WITH recovery AS MATERIALIZED (
+		SELECT after_id, last_position
+		FROM {schema}.outbox_request
+		WHERE source = $1 AND reason = 'recover' AND last_position IS NOT NULL
+		UNION ALL
+		SELECT id, last_position
+		FROM {schema}.outbox_receipt
+		WHERE source = $1 AND state = 'queued' AND 'recover' = ANY (reasons)
+	)
 	SELECT ` + statedb.EventColumnsSQL + `
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND kind = 'delivery' AND state IN ('stored', 'queued') AND positions < $2
-	  AND id > (SELECT min(after_id)
-	            FROM {schema}.outbox_request
-	            WHERE source = $1 AND reason = 'recover' AND last_position IS NOT NULL)
-	ORDER BY id DESC`
+	FROM {schema}.outbox_receipt r
+	WHERE source = $1 AND kind = 'delivery' AND state IN ('stored', 'queued') AND events > 0 AND positions < $2
+	  AND id > (SELECT min(after_id) FROM recovery)
+	  AND EXISTS (SELECT FROM recovery WHERE r.id > recovery.after_id AND r.last_position < recovery.last_position)
+	ORDER BY id DESC
+	LIMIT 100`
 
-// DeliveredSinceRecovery returns the events that have been delivered since the oldest scheduled recovery was
-// requested, with the position of their first delivery. It reads only the receipts that begin before a position, and
-// includes those that are queued for a refill. The result is empty if no recovery is scheduled.
+// DeliveredSinceRecovery returns the events that have been delivered ahead of a recovery that was already queued, each
+// with its lowest position. It reads only the newest receipts that begin before a position, and includes those
+// that are queued for a refill. The result is empty if no recovery is scheduled.
 func (q Queue) DeliveredSinceRecovery(ctx context.Context, before decode.Position) (map[string]decode.Position, error) {
 	receipts, err := collect[statedb.EventColumns](ctx, q.store, deliveredSinceRecoverySQL, q.source, statedb.EncodePosition(before))
 	if err != nil {
@@ -163,7 +177,9 @@ func (q Queue) DeliveredSinceRecovery(ctx context.Context, before decode.Positio
 		}
 
 		for _, event := range events {
-			positions[event.ID] = event.Position
+			if known, found := positions[event.ID]; !found || event.Position.Compare(known) < 0 {
+				positions[event.ID] = event.Position
+			}
 		}
 	}
 

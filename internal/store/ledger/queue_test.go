@@ -237,8 +237,38 @@ func TestDeliveriesCountFromAScheduledRecovery(t *testing.T) {
 	expectDelivered(nil)
 
 	l.expectScheduled(session, 299, copyOf("late", republish.ReasonRecover), copyOf("missed", republish.ReasonRecover))
-	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "late", Position: at(200, 0)}}})
+	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "late", Position: at(200, 0)}}, Mark: ledger.Mark{Position: at(200, 0)}})
 	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "missed", Position: at(299, 1)}}})
 
 	expectDelivered(map[string]decode.Position{"late": at(200, 0)})
+}
+
+func TestDeliveriesCountFromARefilledRecovery(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+
+	deliver := func(id string, reason republish.Reason, position decode.Position) {
+		event := copyOf(id, reason)
+		event.Position = position
+
+		l.store(ledger.Receipt{Events: []ledger.Event{event}, Mark: ledger.Mark{Position: position}})
+	}
+
+	deliver("older", "", at(96, 0))
+	intact := l.head()
+
+	deliver("late", republish.ReasonRecover, at(299, 0))
+	deliver("newer", "", at(400, 0))
+	deliver("newest", "", at(504, 0))
+
+	lost := continuity.History{LastIntact: ledger.Receipt{Number: intact.Number}, Newest: ledger.Receipt{Number: l.head().Number}}
+	l.must(l.Ledger.Log.Rewind(l.Context(), lost.Rewind(ledger.Queued)))
+
+	deliver("late", "", at(200, 0))
+
+	got, err := l.Ledger.Queue.DeliveredSinceRecovery(l.Context(), at(504, 0))
+	if want := map[string]decode.Position{"late": at(200, 0)}; err != nil || !maps.Equal(got, want) {
+		t.Errorf("got %v and %v, want %v", got, err, want)
+	}
 }
