@@ -134,8 +134,10 @@ func (e *Evidence) OfOlderCopy() string {
 
 // isTimelineReused reports whether the stream has an event of a timeline that only has the same number as the
 // server's. A leader records its timeline before it publishes, so none has published on this one.
+//
+// A restored dump shows nothing of the kind, because it may have been taken before that record was written.
 func (e *Evidence) isTimelineReused() bool {
-	isUnrecorded := e.recordedTimeline != 0 && e.recordedTimeline < e.server.Timeline
+	isUnrecorded := !e.isRestored && e.recordedTimeline != 0 && e.recordedTimeline < e.server.Timeline
 
 	return isUnrecorded && e.newest.Position.Timeline == e.server.Timeline
 }

@@ -94,3 +94,31 @@ func TestPromotionToAReusedTimelineListsOrphans(t *testing.T) {
 		})
 	}
 }
+
+// The dump has rows of timeline 2, but no record of a session on that timeline.
+func TestDumpAfterAPromotionOrphansOnlyLaterEvents(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := e2e.NewPair(t, testenv.SharedNATS(t))
+	p.DeliverAndStop("before", 2)
+
+	p.WaitReplayed()
+	e2e.StopServer(t, p.Primary, devstack.StopFast)
+	p.Promote()
+	p.CreateSlot()
+
+	p.Insert("dumped", 2)
+	restore := e2e.DumpInPlace(p.Outbox, p.Primary, "--clean", "--if-exists")
+
+	p.DeliverAndStop("orphaned", 3)
+	orphans := p.IDsOf("orphaned")
+
+	restore()
+	p.Succeed("recover")
+	p.StartStreaming()
+	p.DeliverAll()
+
+	p.AcceptOrphans(orphans)
+	p.ExpectEachRowInOrder(p.WithRows(p.Published()))
+}
