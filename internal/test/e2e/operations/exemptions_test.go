@@ -35,6 +35,8 @@ var (
 		"An event that has neither a message nor a row is not always reported as lost."}
 	byPrunedAndBackupPurged = &exemption{"pruned-and-backup-purged", "docs/guarantees.md",
 		"An event that has neither a message nor a row is not always reported as lost."}
+	byFormerTable = &exemption{"former-table", "docs/limitations.md",
+		"If the stream later loses messages of the old table, their events are not reported as lost."}
 	byRunningPrune = &exemption{"running-prune", "docs/guarantees.md",
 		"A run of retention that is in progress can still delete that row."}
 	byPrunedNeighbor = &exemption{"pruned-neighbor", "docs/guarantees.md",

@@ -61,6 +61,9 @@ type journalEntry struct {
 	// isRowDeleted means that the producer or a migration has deleted its row.
 	isRowDeleted bool
 
+	// isForgotten means that its ID is a number, and that its table has been replaced by an empty one.
+	isForgotten bool
+
 	// isPruned means that retention had deleted its row before the latest loss of messages.
 	isPruned bool
 

@@ -222,6 +222,10 @@ func (s *site) allowPrunedEvents(by *exemption) {
 			entry.mayBeAbsent = by
 			allowed++
 		}
+
+		if entry.isForgotten && entry.isAwaited && entry.mayBeAbsent == nil {
+			entry.mayBeAbsent = byFormerTable
+		}
 	}
 
 	s.note("  %d pruned events are gone with the stream", allowed)

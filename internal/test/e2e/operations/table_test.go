@@ -470,6 +470,7 @@ func (s *site) recreateTable() {
 
 		for _, entry := range s.orders.journal {
 			entry.isRowDeleted = true
+			entry.isForgotten = s.orders.setup.sequenceColumn == "event_id"
 		}
 	})
 }
