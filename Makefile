@@ -84,12 +84,20 @@ test: ## run the essential tests against real servers, in under 5 minutes; selec
 # show how busy the processors were.
 SLOW_FLAGS ?= -p 3 -parallel 3
 
+COMMAND_PACKAGES := ./internal/cli $(E2E)/commands
+
 .PHONY: test-slow
-test-slow: ## run the tests that test leaves out, except those of test-guides and test-huge: most that start the binary, and the examples
+test-slow: ## run the slow tests of delivery, failovers, repairs, the libraries and the examples
 	@.ci/need pgbouncer
 	@pattern=$$(.ci/slow-tests pattern); \
-	packages=$$(.ci/slow-tests packages | grep -vx $(E2E)/guides | xargs); \
+	packages=$$(.ci/slow-tests packages | grep -vxF $(addprefix -e ,$(COMMAND_PACKAGES) $(E2E)/guides) | xargs); \
 	TEST_TIMEOUT=40m TEST_FLAGS="$(SLOW_FLAGS) -run $$pattern -skip ^TestHuge" TEST_PACKAGES=$$packages .ci/test
+
+.PHONY: test-commands
+test-commands: ## run the slow tests of the commands: their flags, their output and their hints
+	@.ci/need pgbouncer
+	@pattern=$$(.ci/slow-tests pattern); \
+	TEST_FLAGS="$(SLOW_FLAGS) -run $$pattern" TEST_PACKAGES='$(COMMAND_PACKAGES)' .ci/test
 
 # These take so much memory that other tests time out if they run at the same time.
 .PHONY: test-huge
@@ -102,7 +110,7 @@ test-guides: ## run the procedures, runbooks and recipes of docs/guides
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test, test-slow, test-guides and test-huge together, but with the race detector, which takes about twice as long
+test-race: ## run the tests of test, test-slow, test-commands, test-guides and test-huge with the race detector, which takes twice as long
 	@.ci/need cc
 	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test

@@ -29,7 +29,7 @@ jobs:
           - build test-quick
           - release
           - test test-slow
-          - test-guides test-huge
+          - test-commands test-guides test-huge
           - sim SEEDS=2000 FIRST_SEED=1
           - soak-operations SEEDS=5 FIRST_SEED=1
           - test-deploy

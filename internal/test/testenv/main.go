@@ -45,7 +45,7 @@ func Main(m *testing.M) int {
 	return code
 }
 
-// Slow skips a test under go test -short, which moves it from make test to make test-slow, test-guides or test-huge.
+// Slow skips a test under go test -short, which moves it from make test to make test-slow or a similar target.
 // It is the only skip that .ci/summary.awk allows, and is recognized there by its message.
 func Slow(t *testing.T) {
 	t.Helper()
