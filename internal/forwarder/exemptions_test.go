@@ -40,6 +40,8 @@ var (
 		"Events from just before the failover can be published again, or after newer events")
 	holdLostInFailover = newExemption("an asynchronous failover has lost a hold", limitationsPage,
 		"If you promote an asynchronous standby while events are held, those events can also be published out of order")
+	refillLostInFailover = newExemption("an asynchronous failover has lost a refill", limitationsPage,
+		"So can events that the stream has just lost, and that the leader was about to publish again")
 	deletedRow = newExemption("the application has deleted the row", limitationsPage,
 		"no repair is possible without the row")
 )
